@@ -1,27 +1,25 @@
 // Raft in one file: Figure 2 of the Raft paper, in plain Go, as a program that you can run.
 //
-// With Raft, several servers keep the same log, and keep working as long as a majority of them runs
-// and is connected.
-//
 //	go run .         three servers and a console
 //	go run . live    in a second terminal, a picture of what the servers know
 //
-// Part I is Raft, in about 600 lines. Put Figure 2 of the paper beside it, and tick off its lines
-// (Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm", extended version).
-// After Part I, you may stop reading.
+// Part I is Raft. Put Figure 2 beside it and tick off its lines (Ongaro and Ousterhout, "In Search
+// of an Understandable Consensus Algorithm", extended version). You may stop after that. Part II
+// adds a key-value store, a disk and UDP. Part III is a laboratory for the experiments in NOTES.md.
 //
-// Part II makes a server of it, with a disk and a network. Part III is a laboratory for experiments
-// with running servers. NOTES.md describes the best ones.
+// A tag marks the line that carries out a rule of the figure:
 //
-// Tags say which rule of the figure a line carries out. [AE3] is rule 3 in the box AppendEntries
-// RPC, and [RV1] is rule 1 in the box RequestVote RPC. In the box Rules for Servers, the points
-// have no numbers, so count the outer ones under each heading: [Cand2] is the second one under
-// Candidates. [Persist] is the line "Updated on stable storage before responding to RPCs". Some
-// rules say several things, and their tags stand at several lines. At the end of chapters 3 to 6,
-// you find which rules are complete.
+//	[RV1] [RV2]           the numbered rules in the box RequestVote RPC
+//	[AE1] to [AE5]        the numbered rules in the box AppendEntries RPC
+//	[All1] [All2]         the bullets in the box Rules for Servers, counted under each heading:
+//	[Fol1] [Fol2]         All Servers, Followers, Candidates, Leaders
+//	[Cand1] to [Cand4]
+//	[Lead1] to [Lead4]
+//	[Persist]             "Updated on stable storage before responding to RPCs"
 //
-// In the figure, a remote call has a result. Here, a call is two messages, a request and a reply.
-// Each of them may get lost, arrive late, or arrive twice.
+// The figure takes three things for granted, which a program has to spell out. A call is two
+// messages, and each of them may get lost, arrive late or arrive twice. Time is a counter of ticks.
+// And a change is on the disk only once the server has saved it.
 package main
 
 import (
@@ -33,6 +31,7 @@ import (
 	"fmt"
 	"hash/crc32"
 	"io"
+	"log"
 	"maps"
 	"math"
 	"math/rand/v2"
@@ -42,11 +41,11 @@ import (
 	"os/exec"
 	"path/filepath"
 	"runtime"
-	"runtime/debug"
 	"slices"
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"time"
 	"unicode"
@@ -55,59 +54,68 @@ import (
 // ======== PART I: FIGURE 2 =======================================================================
 
 // ---- 1. State -----------------------------------------------------------------------------------
-//
-// This chapter follows the figure's first box, in its order and with its names.
 
-// none is the paper's null. The servers have numbers from 1 on, so 0 means nobody.
+// none is the paper's null. Servers are numbered from 1.
 const none = 0
 
-// persistentState is what a server saves, so that it still knows it after a crash.
-type persistentState struct {
-	currentTerm int      // the latest term that this server has seen; it begins at 0, and only rises
-	votedFor    int      // the candidate that this server voted for in currentTerm, or none
-	log         []*entry // the entries, from index 1 on; at index 0 is an empty one
-}
-
-// entry is an entry of the log: a client's command, and the term in which a leader received it.
+// An entry is a client's command, with the term in which the leader received it.
 type entry struct {
 	Term    int
-	Request clientRequest // the command, with its client and its serial number (chapter 7)
+	Command string
 }
 
-// server is one Raft server.
+// persistentState is what a server still knows after a crash.
+type persistentState struct {
+	currentTerm int     // the latest term that this server has seen
+	votedFor    int     // the candidate that got its vote in currentTerm, or none
+	log         []entry // the first real entry has index 1
+}
+
+// initialState is the state on first boot. Every log has the same placeholder at index 0, so that
+// even the first real entry has an entry before it.
+func initialState() persistentState {
+	placeholder := entry{Term: 0}
+	return persistentState{currentTerm: 0, votedFor: none, log: []entry{placeholder}}
+}
+
+// A server is one Raft server.
 type server struct {
-	// Persistent state on all servers: currentTerm, votedFor and log.
+	// Persistent state on all servers.
 	persistentState
 
-	// Volatile state on all servers. Both begin at 0 at each start, and then only rise. The state
-	// machine begins empty, too, so after a restart, a server applies the committed entries again.
+	// Volatile state on all servers. Both numbers start at 0, and only rise.
 	commitIndex int // the highest index that is known to be committed
-	lastApplied int // the highest index whose command was applied to the state machine
+	lastApplied int // the highest index that was applied to the state machine
 
-	// Volatile state on leaders, for each follower. It is made anew after the election.
-	nextIndex  map[int]int // the index of the next entry to send; it begins at lastLogIndex + 1
-	matchIndex map[int]int // the follower has all entries up to here; it begins at 0, and only rises
+	// Volatile state on leaders, for each follower. It is reinitialized after an election.
+	followers map[int]*progress
 
-	// Here the figure's box ends. You may skip the other fields, and come back when a rule uses
-	// them.
+	// The rest is not in the figure.
 	id       int
 	peers    []int        // the other servers
 	role     role         // follower, candidate or leader
-	leaderID int          // the leader of currentTerm, or none if this server does not know it
-	votes    map[int]bool // on candidates, the servers that have voted for this one
-	sentUpTo map[int]int  // on leaders, the last index that was sent to a follower, or 0
+	leaderID int          // the leader of currentTerm, or none if it is not known
+	votes    map[int]bool // on candidates, who has voted for this server
 
-	// Time, in ticks.
-	now         int // the present tick
-	electionAt  int // when the election timeout elapses
-	heartbeatAt int // on leaders, when the next heartbeats are due
+	now        int        // the current tick
+	electionAt int        // the tick at which the election timeout elapses
+	random     *rand.Rand // for the length of election timeouts
 
-	// What the rules use besides the state.
-	random    *rand.Rand                       // draws the election timeouts; tests give it a seed
-	machine   *stateMachine                    // the table that the commands change (chapter 7)
-	clients   map[clientRequest]netip.AddrPort // on leaders, where the answer to a request is awaited
-	outbox    outbox                           // what is to be sent after a step
-	narration io.Writer                        // where this server tells what happens to it, or nil
+	outbox    []message // what has yet to be sent
+	savedUpTo int       // the log is on the disk up to this index
+
+	// narrate tells a person what happens. The rules work without it, so skip those lines.
+	narrate func(rule, format string, args ...any)
+}
+
+// progress is what a leader knows about one follower.
+type progress struct {
+	nextIndex  int // the next entry to send
+	matchIndex int // the highest entry that the follower is known to have; it only rises
+
+	// These two are not in the figure. They decide when the follower gets a message.
+	sentUpTo int // the last entry in the latest message
+	dueAt    int // the tick at which the next message is due, even if nothing happens
 }
 
 type role string
@@ -118,24 +126,17 @@ const (
 	leader    role = "leader"
 )
 
-// firstState is what a server knows when it starts for the first time. At index 0, each log has the
-// same empty entry, so that prevLogIndex and prevLogTerm exist even for the first real entry.
-func firstState() persistentState {
-	empty := &entry{Term: 0}
-	return persistentState{currentTerm: 0, votedFor: none, log: []*entry{empty}}
-}
-
-// newServer returns a follower with the persistent state from its disk.
-func newServer(id int, peers []int, state persistentState, random *rand.Rand) *server {
+// newServer returns a follower that starts from the state on its disk.
+func newServer(id int, peers []int, saved persistentState, random *rand.Rand) *server {
 	s := &server{
-		persistentState: state,
+		persistentState: saved,
 		id:              id,
 		peers:           peers,
 		role:            follower,
 		random:          random,
-		machine:         newStateMachine(),
-		clients:         map[clientRequest]netip.AddrPort{},
+		narrate:         func(string, string, ...any) {},
 	}
+	s.savedUpTo = s.lastLogIndex()
 	s.resetElectionTimeout()
 	return s
 }
@@ -148,224 +149,164 @@ func (s *server) lastLogTerm() int {
 	return s.log[s.lastLogIndex()].Term
 }
 
-// majority is the smallest number that is more than half of all servers. Any two majorities have a
-// server in common, and all of Raft rests on that.
+// majority is more than half of all servers. Any two majorities have a server in common, and all of
+// Raft rests on that.
 func (s *server) majority() int {
 	servers := len(s.peers) + 1
 	return servers/2 + 1
 }
 
 // ---- 2. Messages --------------------------------------------------------------------------------
-//
-// These are the arguments and results in the boxes RequestVote RPC and AppendEntries RPC. In the
-// figure, both requests and both results have a term. Here it stands once, in message.
 
-// message is what one server sends to another. One of its last four fields is set, and JSON leaves
-// out the others.
+// A message is a request or a reply: exactly one of its last four fields is set. In the figure, all
+// four have a term. Here the term is on the envelope.
 type message struct {
-	From int
-	To   int
-	Term int // the sender's currentTerm, so that the receiver can update its own
+	From int `json:"from"`
+	To   int `json:"to"`
+	Term int `json:"term"` // the sender's currentTerm
 
-	RequestVote        *requestVote        `json:",omitempty"`
-	RequestVoteReply   *requestVoteReply   `json:",omitempty"`
-	AppendEntries      *appendEntries      `json:",omitempty"`
-	AppendEntriesReply *appendEntriesReply `json:",omitempty"`
+	RequestVote        *requestVote        `json:"requestVote,omitempty"`
+	RequestVoteReply   *requestVoteReply   `json:"requestVoteReply,omitempty"`
+	AppendEntries      *appendEntries      `json:"appendEntries,omitempty"`
+	AppendEntriesReply *appendEntriesReply `json:"appendEntriesReply,omitempty"`
 }
 
 // requestVote is sent by candidates to gather votes (§5.2).
 type requestVote struct {
-	CandidateID  int // the candidate that asks for the vote; the same as From
-	LastLogIndex int // the index of the candidate's last entry (§5.4)
-	LastLogTerm  int // the term of the candidate's last entry (§5.4)
+	CandidateID  int `json:"candidateId"`
+	LastLogIndex int `json:"lastLogIndex"` // of the candidate's last entry
+	LastLogTerm  int `json:"lastLogTerm"`  // of the same entry
 }
 
 type requestVoteReply struct {
-	VoteGranted bool // true means that the candidate has received the vote
+	VoteGranted bool `json:"voteGranted"`
 }
 
 // appendEntries is sent by leaders to replicate entries (§5.3), and as a heartbeat (§5.2).
 type appendEntries struct {
-	LeaderID     int      // tells followers whom clients should ask
-	PrevLogIndex int      // the index of the entry right before the new ones
-	PrevLogTerm  int      // the term of that entry
-	Entries      []*entry // the new entries, if there are any
-	LeaderCommit int      // the leader's commitIndex
+	LeaderID     int     `json:"leaderId"`     // so that followers can redirect clients
+	PrevLogIndex int     `json:"prevLogIndex"` // of the entry just before the new ones
+	PrevLogTerm  int     `json:"prevLogTerm"`  // of the same entry
+	Entries      []entry `json:"entries"`      // the new ones, if there are any
+	LeaderCommit int     `json:"leaderCommit"` // the leader's commitIndex
 }
 
-// appendEntriesReply has two numbers that are not in the figure. There, the leader knows which
-// request a result answers, and so which entries it confirms. Here, the reply says that itself, in
-// MatchIndex. LastLogIndex only saves time.
+// appendEntriesReply has two numbers that the figure does not have. There, the leader knows which
+// call a result belongs to. Here, the reply itself has to say what it is about.
 type appendEntriesReply struct {
-	Success      bool // true means that the log has prevLogTerm at prevLogIndex
-	MatchIndex   int  // on success, both logs are equal up to here
-	LastLogIndex int  // on refusal, the index of the follower's last entry
+	Success      bool `json:"success"`
+	MatchIndex   int  `json:"matchIndex,omitempty"`   // on success, the logs are equal up to here
+	LastLogIndex int  `json:"lastLogIndex,omitempty"` // on failure, the follower's log ends here
 }
 
-// ---- 3. A step ----------------------------------------------------------------------------------
+// ---- 3. Inputs and steps ------------------------------------------------------------------------
 //
-// The box Rules for Servers begins here, and goes on in chapters 4 to 6.
+// A server runs in one goroutine, and never waits for a reply. It repeats three things:
 //
-// No function here waits for a reply, and no rule sends anything directly. What is to be sent goes
-// into the server's outbox. The program repeats this for ever (in chapter 9):
+//	tick, receive, submit    take the inputs that have arrived: time, messages, commands
+//	step                     start what is due, such as an election
+//	perform                  save the state, send the outbox, apply what is committed
 //
-//	tick, receive, submit    take what has come: time, messages, clients' commands
-//	step                     do what is due, such as an election
-//	perform                  save the state, and then send what is in the outbox
-//
-// This is the way of a command such as "set x 1":
-//
-//	the leader       appends it to its log, and sends it to the followers
-//	the followers    append it to their logs, save it, and reply
-//	the leader       counts the copies, commits it, applies it, and answers the client
-//	the followers    hear of the commit with the next message, and apply it, too
-//
-// Functions whose names begin with "tell" write to the terminal what happens. You may skip them as
-// you read. You may also skip the lines with sentUpTo. They only make the leader wait for a reply
-// before it sends more entries.
+// Only perform touches the outside world. It ends chapter 6.
 
-// outbox has what is to be sent after a step.
-type outbox struct {
-	messages []message     // for other servers
-	replies  []clientReply // for clients (chapter 7 has the function replyToClient)
-}
-
-// send puts a message into the outbox, with this server's term.
-func (s *server) send(to int, m message) {
-	m.From = s.id
-	m.To = to
-	m.Term = s.currentTerm
-	s.outbox.messages = append(s.outbox.messages, m)
-}
-
-// tick counts time.
+// tick lets one unit of time pass.
 func (s *server) tick() {
 	s.now++
 }
 
-// receive takes a message from another server. First it looks at the term, whatever the message is
-// about.
+// receive takes a message from another server.
 func (s *server) receive(m message) {
-	if m.Term > s.currentTerm { // [All2] a later term
+	if m.Term > s.currentTerm { // [All2]
 		s.enterTerm(m.Term)
 	}
 	switch {
 	case m.RequestVote != nil:
-		reply := s.receiveRequestVote(m)
-		s.send(m.From, message{RequestVoteReply: reply}) // [Fol1] respond
+		reply := s.handleRequestVote(m)
+		s.send(m.From, message{RequestVoteReply: &reply}) // [Fol1]
 	case m.AppendEntries != nil:
-		reply := s.receiveAppendEntries(m)
-		s.send(m.From, message{AppendEntriesReply: reply}) // [Fol1] respond
+		reply := s.handleAppendEntries(m)
+		s.send(m.From, message{AppendEntriesReply: &reply}) // [Fol1]
 	case m.RequestVoteReply != nil:
-		s.receiveRequestVoteReply(m)
+		s.handleRequestVoteReply(m)
 	case m.AppendEntriesReply != nil:
-		s.receiveAppendEntriesReply(m)
+		s.handleAppendEntriesReply(m)
 	}
 }
 
-// enterTerm makes this server a follower in a later term.
+// enterTerm makes this server a follower in a later term, in which it has not voted yet.
 func (s *server) enterTerm(term int) {
 	wasLeader := s.role == leader
 	s.currentTerm = term
+	s.votedFor = none
 	s.role = follower
 	s.leaderID = none
-	s.votedFor = none // It has not voted in the new term.
 	if wasLeader {
-		// Not in the figure: a leader does not look at its election timeout, so the old one may
-		// have run out long ago. Without a new one, this server would stand for election at once.
-		s.resetElectionTimeout()
-		clear(s.clients) // These clients get no answer here, and may ask the new leader.
-		s.tell("All2", "no longer leads, since a later term has begun")
+		s.resetElectionTimeout() // It had no timeout while it was the leader.
+		s.narrate("All2", "steps down, since a later term has begun")
 	}
 }
 
-// submit takes a command from a client, and its address. If this server leads, it answers after it
-// has applied the command. If no answer comes, the client may ask again, even from another address.
-// Then the log may have the command twice, but it is carried out only once (chapter 7).
-func (s *server) submit(client netip.AddrPort, request clientRequest) {
+var errNotLeader = errors.New("not the leader")
+
+// submit takes a command from a client. The client gets its answer when the command is applied.
+func (s *server) submit(command string) error {
 	if s.role != leader {
-		s.replyToClient(client, request.notLeaderReply(s.leaderID))
-		return
+		return errNotLeader
 	}
-	s.log = append(s.log, &entry{Term: s.currentTerm, Request: request}) // [Lead2] append the command
-	s.clients[request] = client
-	s.tell("Lead2", "appends entry %d: %s", s.lastLogIndex(), request.Command)
+	s.log = append(s.log, entry{Term: s.currentTerm, Command: command}) // [Lead2]
+	return nil
 }
 
-// step carries out the rules that depend on the server's state, and not on a single input. The
-// functions for elections, replication and commits are in the next chapters.
+// step carries out the rules that no single input sets off.
 func (s *server) step() {
-	// This comes first, so that a candidate that has just won does not stand for election again,
-	// even if its timeout elapses in the same step.
-	if s.hasWon() { // [Cand2] become leader
-		s.becomeLeader()
-	}
-	if s.role != leader && s.now >= s.electionAt { // [Fol2] [Cand4] start an election
+	if s.role != leader && s.now >= s.electionAt { // [Fol2] [Cand4]
 		s.startElection()
 	}
 	if s.role == leader {
 		s.advanceCommitIndex()
-		if s.now >= s.heartbeatAt { // [Lead1] repeat, even when not idle, which is simpler
-			s.sendHeartbeats()
+		for _, peer := range s.peers {
+			s.replicate(peer)
 		}
-		s.replicate()
-	}
-	for s.commitIndex > s.lastApplied { // [All1] apply the next entry
-		s.lastApplied++
-		s.apply(s.log[s.lastApplied].Request)
 	}
 }
 
-// apply gives a request to the state machine. All servers apply the same requests in the same
-// order.
-func (s *server) apply(request clientRequest) {
-	reply := s.machine.apply(request)
-	// Only the leader that took the request has the client's address, and answers.
-	client, isWaiting := s.clients[request]
-	if isWaiting {
-		s.replyToClient(client, reply) // [Lead2] respond after it is applied
-		delete(s.clients, request)
-	}
+// send puts a message into the outbox.
+func (s *server) send(to int, m message) {
+	m.From = s.id
+	m.To = to
+	m.Term = s.currentTerm
+	s.outbox = append(s.outbox, m)
 }
-
-// Now these rules are complete: All1, All2, Fol1, Lead2.
 
 // ---- 4. Elections (§5.2, §5.4.1) ----------------------------------------------------------------
 //
-// A server has one vote in a term, and a winner needs a majority. So a term has at most one leader.
+// A server has one vote per term, and the winner needs a majority. So a term has at most one leader.
 //
-// The winner has all committed entries. Each of them is on a majority, so at least one of the
-// winner's voters has it. And a server votes only for a log that is at least as up-to-date as its
-// own. (§5.4.3 proves that this is enough.)
-//
-// The function step starts an election, and notices when this server has won.
+// The winner also has every committed entry. Such an entry is on a majority, so one of the voters
+// has it. And nobody votes for a log that is less up-to-date than their own (the proof is §5.4.3).
 
-// These are numbers of ticks. A tick takes 50 ms, unless -tick changes it. So an election timeout
-// takes about 0.75 to 1.5 seconds, and a person can watch. The paper recommends 150 to 300 ms
-// (§9.3).
+// These are numbers of ticks. With ticks of 10 ms, the election timeout is the paper's.
 const (
 	heartbeatInterval  = 5
 	minElectionTimeout = 15
 	maxElectionTimeout = 30
 )
 
-// resetElectionTimeout draws a new timeout. A follower does this whenever it hears from the leader
-// or votes for a candidate. The timeout is random, so that two servers seldom stand for election
-// together and split the votes.
+// resetElectionTimeout starts a new timeout. Its length is random, so that two servers seldom
+// become candidates together and split the vote.
 func (s *server) resetElectionTimeout() {
 	spread := maxElectionTimeout - minElectionTimeout
 	s.electionAt = s.now + minElectionTimeout + s.random.IntN(spread+1)
 }
 
-// startElection makes this server a candidate. If nobody wins, perhaps because a request gets lost,
-// the next timeout starts another election.
+// startElection makes this server a candidate. [Cand1]
 func (s *server) startElection() {
 	s.role = candidate
 	s.leaderID = none
-	// [Cand1] The next lines do what the figure says, in its order.
+	s.votes = map[int]bool{}
+
 	s.currentTerm++
 	s.votedFor = s.id
-	s.votes = map[int]bool{s.id: true}
 	s.resetElectionTimeout()
 	for _, peer := range s.peers {
 		s.send(peer, message{RequestVote: &requestVote{
@@ -374,127 +315,111 @@ func (s *server) startElection() {
 			LastLogTerm:  s.lastLogTerm(),
 		}})
 	}
-	s.tell("Cand1", "election timeout: votes for itself and asks the others")
+	s.narrate("Cand1", "election timeout: votes for itself and asks the others")
+	s.countVote(s.id)
 }
 
-// receiveRequestVote carries out the receiver's rules in the box RequestVote RPC. A request may
-// arrive twice, so the same candidate may get the vote again.
-func (s *server) receiveRequestVote(m message) *requestVoteReply {
-	request := m.RequestVote
-	if m.Term < s.currentTerm { // [RV1] an old term
-		return &requestVoteReply{VoteGranted: false}
+// handleRequestVote is the receiver's side of RequestVote.
+func (s *server) handleRequestVote(m message) requestVoteReply {
+	args := m.RequestVote
+	if m.Term < s.currentTerm { // [RV1]
+		return requestVoteReply{VoteGranted: false}
 	}
-	mayVote := s.votedFor == none || s.votedFor == request.CandidateID
-	if !mayVote { // [RV2] votedFor
-		s.tell("RV2", "refuses S%d, since it has voted for S%d", request.CandidateID, s.votedFor)
-		return &requestVoteReply{VoteGranted: false}
+	if s.votedFor != none && s.votedFor != args.CandidateID { // [RV2]
+		s.narrate("RV2", "refuses S%d, since it has voted for S%d", args.CandidateID, s.votedFor)
+		return requestVoteReply{VoteGranted: false}
 	}
-	if !s.isCandidateUpToDate(request) { // [RV2] up-to-date
-		s.tell("RV2", "refuses S%d, whose log ends with entry %d of term %d",
-			request.CandidateID, request.LastLogIndex, request.LastLogTerm)
-		return &requestVoteReply{VoteGranted: false}
+	if !s.isCandidateUpToDate(args) { // [RV2]
+		s.narrate("RV2", "refuses S%d, whose log is not up-to-date", args.CandidateID)
+		return requestVoteReply{VoteGranted: false}
 	}
-	s.votedFor = request.CandidateID // [RV2] grant the vote
-	s.resetElectionTimeout()         // [Fol2] granting a vote
-	s.tell("RV2", "votes for S%d", request.CandidateID)
-	return &requestVoteReply{VoteGranted: true}
+	s.votedFor = args.CandidateID
+	s.resetElectionTimeout() // [Fol2] Granting a vote puts off an election.
+	s.narrate("RV2", "votes for S%d", args.CandidateID)
+	return requestVoteReply{VoteGranted: true}
 }
 
-// isCandidateUpToDate reports whether the candidate's log is at least as up-to-date as this
-// server's. The log whose last term is later is more up-to-date. If the last terms are equal, the
-// longer log is more up-to-date (§5.4.1).
-func (s *server) isCandidateUpToDate(request *requestVote) bool {
-	if request.LastLogTerm != s.lastLogTerm() {
-		return request.LastLogTerm > s.lastLogTerm()
+// isCandidateUpToDate reports whether the candidate's log is at least as up-to-date as this one.
+// The later last term wins. If the last terms are equal, the longer log wins (§5.4.1).
+func (s *server) isCandidateUpToDate(args *requestVote) bool {
+	if args.LastLogTerm != s.lastLogTerm() {
+		return args.LastLogTerm > s.lastLogTerm()
 	}
-	return request.LastLogIndex >= s.lastLogIndex()
+	return args.LastLogIndex >= s.lastLogIndex()
 }
 
-// receiveRequestVoteReply counts a vote if this server is still a candidate in the same term.
-func (s *server) receiveRequestVoteReply(m message) {
+// handleRequestVoteReply is the candidate's side of RequestVote.
+func (s *server) handleRequestVoteReply(m message) {
 	if s.role != candidate {
 		return // The election is over.
 	}
-	if m.Term == s.currentTerm && m.RequestVoteReply.VoteGranted { // [Cand2] a vote
-		s.votes[m.From] = true
+	if m.RequestVoteReply.VoteGranted && m.Term == s.currentTerm { // A vote counts only in its term.
+		s.countVote(m.From)
 	}
 }
 
-// hasWon reports whether a majority has voted for this candidate.
-func (s *server) hasWon() bool {
-	return s.role == candidate && len(s.votes) >= s.majority()
+// countVote notes who has voted for this candidate. A vote that arrives twice counts once.
+func (s *server) countVote(voter int) {
+	s.votes[voter] = true
+	if len(s.votes) >= s.majority() { // [Cand2]
+		s.becomeLeader()
+	}
 }
 
-// becomeLeader makes a candidate the leader. A new leader does not know the other logs yet. So
-// nextIndex is only a guess, and the replies will correct it. But matchIndex must be certain, so it
-// begins at 0.
+// becomeLeader makes this server the leader. It does not know the other logs yet. So nextIndex is a
+// guess, which the replies will correct, and matchIndex claims nothing.
 func (s *server) becomeLeader() {
 	s.role = leader
 	s.leaderID = s.id
-	s.nextIndex = map[int]int{}
-	s.matchIndex = map[int]int{}
-	s.sentUpTo = map[int]int{}
+	s.followers = map[int]*progress{}
 	for _, peer := range s.peers {
-		s.nextIndex[peer] = s.lastLogIndex() + 1
-		s.matchIndex[peer] = 0
+		s.followers[peer] = &progress{
+			nextIndex:  s.lastLogIndex() + 1,
+			matchIndex: 0,
+			dueAt:      s.now, // [Lead1] The first heartbeat is due at once.
+		}
 	}
-	s.sendHeartbeats() // [Lead1] upon election
-	s.tellVictory()
+	s.narrate("Cand2", "wins with the votes of %s", serverNames(s.votes))
 }
-
-// Now these rules are complete, too: RV1, RV2, Cand1, Cand2, Cand4. (You can play an election now:
-// NOTES.md, "Quick start".)
 
 // ---- 5. Replication (§5.3) ----------------------------------------------------------------------
 //
-// Here are the logs of a new leader and of a follower. The numbers are terms:
+// Here are the logs of a new leader and of a follower. Each entry is shown as its term.
 //
-//	index           1  2  3  4  5
-//	leader's log    1  1  2  3  3
-//	follower's log  1  1  2  2
+//	index       1  2  3  4  5
+//	leader      1  1  2  3  3
+//	follower    1  1  2  2
 //
-// The leader has to find out where the logs agree. It begins with nextIndex 6. So its first message
-// has no entries, and only asks whether the follower has the entry before that:
+// The leader works backward until it finds an entry that both have:
 //
-//	nextIndex  the leader sends                                  the follower answers
-//	6          Do you have entry 5 of term 3?                    No.
-//	5          Do you have entry 4 of term 3? Here is entry 5.   No.
-//	4          Do you have entry 3 of term 2? Here are 4 and 5.  Yes. So we are equal up to 5.
+//	nextIndex   the leader sends                                  the follower replies
+//	6           Do you have entry 5 of term 3?                    No.
+//	5           Do you have entry 4 of term 3? Here is 5.         No.
+//	4           Do you have entry 3 of term 2? Here are 4 and 5.  Yes. Now we match up to 5.
 //
-// If two logs have an entry with the same index and term, they are equal up to there (the Log
-// Matching Property). So the third question is enough. The follower's own entry 4 conflicts with
-// the new one, and is deleted. Then the follower appends both new ones.
+// One such entry is enough: if two logs have the same term at an index, they are equal up to there
+// (the Log Matching Property). The follower's own entry 4 conflicts, and is replaced.
 
-// replicate sends each follower the entries from nextIndex on, as many as fit into a message.
-//
-// Until the reply comes, nextIndex stays where it is, and each step would send the same entries
-// again. So sentUpTo has the last one that was sent, until the next heartbeat. New entries wait,
-// too. (This is not in the figure.)
-func (s *server) replicate() {
-	for _, peer := range s.peers {
-		next := s.nextIndex[peer]
-		if s.sentUpTo[peer] >= next {
-			continue // These entries are under way.
-		}
-		if s.lastLogIndex() >= next { // [Lead3] send the entries from nextIndex on
-			entries := firstThatFit(s.log[next:])
-			s.sendAppendEntries(peer, entries)
-			s.sentUpTo[peer] = next + len(entries) - 1
-		}
+// replicate decides whether a follower gets a message now.
+func (s *server) replicate(peer int) {
+	p := s.followers[peer]
+	if s.now >= p.dueAt { // [Lead1] This is a heartbeat. It also repeats entries that got lost.
+		s.sendAppendEntries(peer)
+		return
+	}
+	if p.sentUpTo >= p.nextIndex {
+		return // Entry nextIndex was sent already, so the leader waits for the reply.
+	}
+	if s.lastLogIndex() >= p.nextIndex { // [Lead3]
+		s.sendAppendEntries(peer)
 	}
 }
 
-// sendHeartbeats sends each follower an empty AppendEntries, which prevents elections.
-func (s *server) sendHeartbeats() {
-	for _, peer := range s.peers {
-		s.sendAppendEntries(peer, nil)
-		s.sentUpTo[peer] = 0 // What has no reply by now may be lost, and replicate sends it again.
-	}
-	s.heartbeatAt = s.now + heartbeatInterval
-}
-
-func (s *server) sendAppendEntries(peer int, entries []*entry) {
-	prevLogIndex := s.nextIndex[peer] - 1
+// sendAppendEntries sends a follower the entries from nextIndex on, if there are any.
+func (s *server) sendAppendEntries(peer int) {
+	p := s.followers[peer]
+	prevLogIndex := p.nextIndex - 1
+	entries := firstBatch(s.log[p.nextIndex:]) // as many as fit into one message
 	s.send(peer, message{AppendEntries: &appendEntries{
 		LeaderID:     s.id,
 		PrevLogIndex: prevLogIndex,
@@ -502,370 +427,320 @@ func (s *server) sendAppendEntries(peer int, entries []*entry) {
 		Entries:      entries,
 		LeaderCommit: s.commitIndex,
 	}})
+	p.sentUpTo = prevLogIndex + len(entries)
+	p.dueAt = s.now + heartbeatInterval
 }
 
-// receiveAppendEntries carries out the receiver's rules in the box AppendEntries RPC.
-func (s *server) receiveAppendEntries(m message) *appendEntriesReply {
-	request := m.AppendEntries
-	if m.Term < s.currentTerm { // [AE1] an old term
-		return s.refusal()
+// handleAppendEntries is the receiver's side of AppendEntries.
+func (s *server) handleAppendEntries(m message) appendEntriesReply {
+	args := m.AppendEntries
+	if m.Term < s.currentTerm { // [AE1]
+		return appendEntriesReply{Success: false, LastLogIndex: s.lastLogIndex()}
 	}
-	// The function receive has already adopted a later term, so the terms are equal now. A term has
-	// only one leader, and that is the sender.
-	if s.role == candidate { // [Cand3] It has lost.
+
+	// The terms are equal now, thanks to [All2]. So the sender is the leader of this term.
+	if s.role == candidate { // [Cand3]
 		s.role = follower
 	}
-	s.leaderID = request.LeaderID
-	s.resetElectionTimeout() // [Fol2] hearing from the leader
+	s.leaderID = args.LeaderID
+	s.resetElectionTimeout() // [Fol2] Hearing from the leader puts off an election.
 
-	if !s.hasEntry(request.PrevLogIndex, request.PrevLogTerm) { // [AE2] no such entry
-		s.tell("AE2", "refuses, since it has no entry %d of term %d",
-			request.PrevLogIndex, request.PrevLogTerm)
-		return s.refusal()
+	if !s.hasEntry(args.PrevLogIndex, args.PrevLogTerm) { // [AE2]
+		s.narrate("AE2", "refuses: it has no entry %d of term %d", args.PrevLogIndex, args.PrevLogTerm)
+		return appendEntriesReply{Success: false, LastLogIndex: s.lastLogIndex()}
 	}
 
-	appended := 0
-	for i, e := range request.Entries {
-		index := request.PrevLogIndex + 1 + i
-		if s.hasEntry(index, e.Term) {
-			continue // The log has it already: a message came twice, or a reply was late or lost.
-		}
-		// Only a conflict deletes entries. A late message may have fewer entries than this log, and
-		// then the others must stay.
-		if index <= s.lastLogIndex() { // [AE3] the same index, but another term
-			s.tell("AE3", "deletes entry %d, which conflicts, and all after it", index)
-			s.log = s.log[:index]
-		}
-		// Now the log ends right before index.
-		s.log = append(s.log, e) // [AE4] append the new entry
-		appended++
-	}
-	if appended > 0 {
-		s.tell("AE4", "has all up to entry %d", s.lastLogIndex())
-	}
+	s.storeEntries(args.PrevLogIndex+1, args.Entries) // [AE3] [AE4]
 
-	// Up to lastNewIndex, this log is now equal to the leader's. (For a heartbeat, that is
-	// prevLogIndex.) It may go on after that, with entries of which this message says nothing.
-	lastNewIndex := request.PrevLogIndex + len(request.Entries)
-
-	// The figure compares leaderCommit with commitIndex. Then commitIndex could fall from 4 to 2,
-	// if a message with entries 1 and 2 and leaderCommit 9 arrives a second time.
-	newCommitIndex := min(request.LeaderCommit, lastNewIndex)
-	if newCommitIndex > s.commitIndex { // [AE5]
-		s.commitIndex = newCommitIndex
+	// This log now matches the leader's up to lastNewIndex. If it goes on after that, those entries
+	// may still conflict, so they must not be committed.
+	lastNewIndex := args.PrevLogIndex + len(args.Entries)
+	if args.LeaderCommit > s.commitIndex { // [AE5]
+		committed := min(args.LeaderCommit, lastNewIndex)
+		s.commitIndex = max(s.commitIndex, committed) // A late message must not lower it.
 	}
-
-	return &appendEntriesReply{
-		Success:    true,
-		MatchIndex: lastNewIndex,
-	}
+	return appendEntriesReply{Success: true, MatchIndex: lastNewIndex}
 }
 
-func (s *server) refusal() *appendEntriesReply {
-	return &appendEntriesReply{
-		Success:      false,
-		LastLogIndex: s.lastLogIndex(),
-	}
-}
-
-// hasEntry reports whether the log has an entry with this index and term. At index 0, all logs have
-// the same empty entry, so they always agree there.
+// hasEntry reports whether the log has an entry with this index and term.
 func (s *server) hasEntry(index, term int) bool {
 	return index <= s.lastLogIndex() && s.log[index].Term == term
 }
 
-// receiveAppendEntriesReply corrects what the leader knows about a follower's log.
-func (s *server) receiveAppendEntriesReply(m message) {
-	reply := m.AppendEntriesReply
-	peer := m.From
-	if s.role != leader || m.Term != s.currentTerm {
-		return // This server no longer leads, or the reply is from an earlier term.
-	}
-	if reply.Success { // [Lead3] if successful
-		// A late reply may confirm less than one that has already arrived.
-		s.matchIndex[peer] = max(s.matchIndex[peer], reply.MatchIndex)
-		s.nextIndex[peer] = max(s.nextIndex[peer], reply.MatchIndex+1)
+// storeEntries puts the leader's entries into the log, from firstIndex on. Only a conflict deletes
+// anything: a late message may end earlier than the log, and then the rest of the log must stay.
+func (s *server) storeEntries(firstIndex int, entries []entry) {
+	for i, e := range entries {
+		index := firstIndex + i
+		if s.hasEntry(index, e.Term) {
+			continue // An earlier message brought this entry.
+		}
+		if index <= s.lastLogIndex() { // [AE3] The index is the same, but the term is not.
+			s.log = s.log[:index]
+			s.savedUpTo = min(s.savedUpTo, index-1)
+			s.narrate("AE3", "deletes entry %d, which conflicts, and all after it", index)
+		}
+		s.log = append(s.log, entries[i:]...) // [AE4] This entry and the rest are new.
+		s.narrate("AE4", "stores the entries up to %d", s.lastLogIndex())
 		return
 	}
-	next := s.nextIndex[peer] - 1 // [Lead3] decrement nextIndex, and replicate will retry
-	// Not in the figure: if the follower's log is much shorter, the leader goes to its end at once.
-	next = min(next, reply.LastLogIndex+1)
-	// A refusal may arrive late, or twice. Then nextIndex falls too far, and the leader only sends
-	// more than it has to. But nextIndex never falls below 1.
-	s.nextIndex[peer] = max(next, 1)
-	s.sentUpTo[peer] = 0
 }
 
-// Now these rules are complete, too: AE1 to AE5, Fol2, Cand3, Lead1, Lead3. (To see an entry
-// replaced, play "Two leaders" in NOTES.md.)
+// handleAppendEntriesReply is the leader's side of AppendEntries.
+func (s *server) handleAppendEntriesReply(m message) {
+	if s.role != leader || m.Term != s.currentTerm {
+		return // That leadership is over.
+	}
+	reply := m.AppendEntriesReply
+	p := s.followers[m.From]
+	if reply.Success { // [Lead3] A late reply may confirm less than the leader knows already.
+		p.matchIndex = max(p.matchIndex, reply.MatchIndex)
+		p.nextIndex = max(p.nextIndex, reply.MatchIndex+1)
+		return
+	}
 
-// ---- 6. Commit and save (§5.3, §5.4.2) ----------------------------------------------------------
-//
-// When a majority stores an entry of the leader's own term, the leader commits it, and with it all
-// entries before it.
-//
-// For an entry of an earlier term, that would not be safe: it can be on a majority, and still be
-// replaced. This is Figure 8 of the paper. The numbers are the terms of the entries at index 2.
-//
-//	term  leader    S1  S2  S3  S4  S5
-//	2     S1        2   2   -   -   -     S1 sends its entry to S2, and crashes.
-//	3     S5        2   2   -   -   3     S3 and S4 vote for S5. It gets a command, and crashes.
-//	4     S1        2   2   2   -   3     S1 is back. S3 gets the entry, too: a majority. S1 crashes.
-//	5     S5        2   3   3   3   3     S5 is back, and replaces the old entry.
-//
-// S5 can win term 5, since its last entry is of a later term than those of S2, S3 and S4. So in
-// term 4, S1 must not commit its old entry yet. It first needs a new entry of term 4, at index 3.
-// Once S2 and S3 have that, too, they refuse S5, and both entries are safe. (In NOTES.md, you can
-// play this.)
+	// [Lead3] The leader decrements nextIndex and retries. If the follower's log is much shorter,
+	// it jumps to the end of that log. Going back too far is safe, and only sends more entries.
+	if p.nextIndex > 1 {
+		p.nextIndex--
+	}
+	p.nextIndex = min(p.nextIndex, reply.LastLogIndex+1)
+	p.dueAt = s.now
+}
 
-// advanceCommitIndex looks for the figure's N, from the end of the log backwards. The followers
-// hear of the new commitIndex with the next AppendEntries.
+// ---- 6. Commit, save and apply (§5.3, §5.4.2) ---------------------------------------------------
+//
+// When a majority stores an entry of the leader's own term, the leader commits that entry and all
+// before it. An entry of an earlier term can be on a majority and still be replaced. Figure 8 of the
+// paper shows how, with entry A of term 2 and entry B of term 3, both at the same index:
+//
+//	        S1  S2  S3  S4  S5
+//	term 2  A   A   -   -   -     S1 leads, copies A to S2, and crashes.
+//	term 3  A   A   -   -   B     S5 is elected by S3 and S4, appends B, and crashes.
+//	term 4  A   A   A   -   B     S1 leads again, copies A to S3, and crashes. A majority has A.
+//	term 5  A   B   B   B   B     S5 is elected, since B is of a later term than A. It replaces A.
+//
+// So S1 must not commit A in term 4. It first has to get an entry of term 4 onto a majority. Those
+// servers would refuse to vote for S5, and A would be safe.
+
+// advanceCommitIndex looks for the highest N that the figure's last rule allows. The followers hear
+// of it with the next AppendEntries.
 func (s *server) advanceCommitIndex() {
 	for n := s.lastLogIndex(); n > s.commitIndex; n-- {
-		if s.log[n].Term != s.currentTerm { // [Lead4] N must be of the current term
-			// Terms never fall along a log, so no entry before this one is of the current term,
-			// either.
-			return
+		if s.log[n].Term != s.currentTerm { // [Lead4]
+			return // This entry is of an earlier term, and so are all before it.
 		}
-		if s.isOnMajority(n) { // [Lead4] a majority of matchIndex[i] ≥ N
-			s.commitIndex = n // [Lead4] set commitIndex to N
-			s.tell("Lead4", "commits all up to entry %d, which a majority stores", n)
+		if s.isOnMajority(n) { // [Lead4]
+			s.commitIndex = n
+			s.narrate("Lead4", "commits up to entry %d, which a majority stores", n)
 			return
 		}
 	}
 }
 
-// isOnMajority reports whether a majority stores an entry. The leader counts its own copy, too. It
-// has saved that copy before it takes a reply.
+// isOnMajority reports whether a majority stores the entry at this index.
 func (s *server) isOnMajority(index int) bool {
 	copies := 1 // the leader's own
 	for _, peer := range s.peers {
-		if s.matchIndex[peer] >= index {
+		if s.followers[peer].matchIndex >= index {
 			copies++
 		}
 	}
 	return copies >= s.majority()
 }
 
-// One line of the figure is still open: "Updated on stable storage before responding to RPCs".
-
-// environment is the disk and the network of a server. It is an interface, since the tests use
-// disks that fail, and networks that lose messages.
+// An environment is the world outside the rules: a disk, a network and a state machine.
 type environment interface {
-	save(state persistentState) error // It writes what is new. If it returns nil, all is on the disk.
-	sendMessage(m message)
-	sendReply(reply clientReply)
+	// save returns when the state is on the disk. The log is there already up to savedUpTo.
+	save(state persistentState, savedUpTo int) error
+
+	// transmit sends a message, which may or may not arrive.
+	transmit(m message)
+
+	// apply runs a command in the state machine, and answers its client if that is waiting here.
+	apply(command string) error
 }
 
-// perform saves currentTerm, votedFor and the log, and then sends what is in the outbox. A vote, a
-// follower's reply and an answer to a client are promises, which a server must keep even after a
-// crash. So they leave after the write. A request for votes does, too, since the candidate has
-// voted for itself.
+// perform carries out what the rules have decided. After an error, the server must stop.
+//
+// A vote, a reply to the leader and an answer to a client are promises. They have to hold even
+// after a crash, so they wait for the disk. AppendEntries promises nothing. It leaves first, and the
+// followers write while the leader does.
 func (s *server) perform(env environment) error {
-	if err := env.save(s.persistentState); err != nil { // [Persist]
-		return err // The server ends.
+	var afterSave []message
+	for _, m := range s.outbox {
+		if m.AppendEntries != nil {
+			env.transmit(m)
+		} else {
+			afterSave = append(afterSave, m)
+		}
 	}
-	for _, m := range s.outbox.messages {
-		env.sendMessage(m)
+	s.outbox = nil
+
+	if err := env.save(s.persistentState, s.savedUpTo); err != nil { // [Persist]
+		return err
 	}
-	for _, reply := range s.outbox.replies {
-		env.sendReply(reply)
+	s.savedUpTo = s.lastLogIndex()
+
+	for _, m := range afterSave {
+		env.transmit(m)
 	}
-	s.outbox = outbox{}
+
+	for s.commitIndex > s.lastApplied { // [All1]
+		s.lastApplied++
+		if err := env.apply(s.log[s.lastApplied].Command); err != nil { // [Lead2] This responds.
+			return err
+		}
+	}
 	return nil
 }
 
-// Now all rules are complete: Lead4 and Persist, too. If you have not ticked off a rule of the
-// figure, search for its tag.
-//
-// To be faster, the running server sends AppendEntries before it saves. The figure allows that,
-// since it asks for the save only before a response. (Chapter 9 says more.)
-//
-// This program leaves out membership changes (§6) and snapshots (§7). It also leaves out the empty
-// entry with which a new leader begins (§8), so it can commit entries of earlier terms only with
-// the next command.
-//
-// You may stop here.
+// That is all of Figure 2, and you may stop here. This program leaves out membership changes (§6),
+// snapshots (§7), and the empty entry with which a new leader begins (§8). So a new leader commits
+// the entries of earlier terms only with the next command.
 
 // ======== PART II: THE SERVER ====================================================================
 //
-// This part has what a server needs besides the rules: a state machine, a disk, and a network. If
-// you have little time, read only save and replay in chapter 8, and run and takeInputs in chapter
-// 9.
+// This part is the environment that perform needs: a state machine, a disk and a network. A host,
+// in chapter 9, connects the three to the rules.
 
 // ---- 7. The state machine (§8) ------------------------------------------------------------------
 //
-// The state machine is a table of keys and values. Its commands are lines of text:
+// The state machine is a key-value store. Every command goes through the log, even get. Otherwise a
+// leader that was deposed, and does not know it yet, could answer with an old value.
 //
-//	set KEY VALUE    the answer is ok; VALUE is the rest of the line
-//	get KEY          the answer is the value, or (none)
-//	del KEY          the answer is ok, or (none)
-//	incr KEY [N]     adds N, or 1; the answer is the sum
-//
-// All of them go through the log, even get. Otherwise a leader that was deposed, and does not know
-// it yet, could answer with an old value.
-//
-// A client that gets no answer may send its command again, with the same serial, so the log may
-// have it twice. To carry it out only once, the state machine remembers the latest answer to each
-// client. That is enough, since a client has only one command at a time.
+// A client that gets no answer sends its request again, so the log may have a request twice. To
+// carry it out only once, the store remembers its latest reply to each client. That is enough,
+// since a client has only one request open at a time.
 
-// clientRequest is a command from a client. If the client asks again, the serial stays the same, so
-// the command is carried out only once.
+// A clientRequest is a command from a client.
 type clientRequest struct {
-	Client  string `json:"client"` // the name of the client; no other one has it
-	Serial  int64  `json:"serial"` // it rises with each new command of this client
+	Client  string `json:"client"` // a name that no other client has
+	Serial  int64  `json:"serial"` // rises with each new command; stays the same in a repeat
 	Command string `json:"command"`
 }
 
-// clientReply is the answer, with a result or an error.
+// A clientReply answers a request with a result or an error.
 type clientReply struct {
-	Client    string `json:"client"`
-	Serial    int64  `json:"serial"`
-	Result    string `json:"result,omitempty"`
-	Error     string `json:"error,omitempty"`
-	Leader    int    `json:"leader,omitempty"`    // whom to ask instead, if the server knows it
-	Address   string `json:"address,omitempty"`   // the address of that leader
-	NotLeader bool   `json:"notLeader,omitempty"` // this server does not lead; ask another one
+	Client string `json:"client"`
+	Serial int64  `json:"serial"`
+	Result string `json:"result,omitempty"`
+	Error  string `json:"error,omitempty"`
 
-	to netip.AddrPort
+	// A server that is not the leader says who is, if it knows.
+	Leader  int    `json:"leader,omitempty"`
+	Address string `json:"address,omitempty"`
 }
 
-// replyToClient puts a reply into the outbox of a server.
-func (s *server) replyToClient(client netip.AddrPort, reply clientReply) {
-	reply.to = client
-	s.outbox.replies = append(s.outbox.replies, reply)
-}
-
-type stateMachine struct {
-	values map[string]string
-	latest map[string]clientReply // by client, the reply with the highest serial
-}
-
-func newStateMachine() *stateMachine {
-	return &stateMachine{
-		values: map[string]string{},
-		latest: map[string]clientReply{},
+// newReply returns the reply to a request.
+func newReply(request clientRequest, result string, err error) clientReply {
+	if err != nil {
+		return clientReply{Client: request.Client, Serial: request.Serial, Error: err.Error()}
 	}
+	return clientReply{Client: request.Client, Serial: request.Serial, Result: result}
 }
 
-// apply executes a request, and returns the answer. If the latest request of a client comes again,
-// it changes nothing, and gets the same answer. An older request changes nothing, either, and its
-// client does not wait for the answer any more.
-func (m *stateMachine) apply(request clientRequest) clientReply {
-	last, ok := m.latest[request.Client]
-	if ok && request.Serial <= last.Serial {
-		return last
+// String returns the request as the log has it, such as "c6dec 5 set x 1". To Raft, this whole
+// text is the command.
+func (r clientRequest) String() string {
+	return r.Client + " " + strconv.FormatInt(r.Serial, 10) + " " + r.Command
+}
+
+// parseRequest is the reverse of String.
+func parseRequest(text string) (clientRequest, error) {
+	client, rest, _ := strings.Cut(text, " ")
+	serialText, command, ok := strings.Cut(rest, " ")
+	if !ok {
+		return clientRequest{}, fmt.Errorf("%.40q is not a request", text)
 	}
-	result, err := m.execute(request.Command)
-	reply := request.newReply(result, err)
-	m.latest[request.Client] = reply
+	serial, err := strconv.ParseInt(serialText, 10, 64)
+	if err != nil {
+		return clientRequest{}, fmt.Errorf("bad serial: %w", err)
+	}
+	return clientRequest{Client: client, Serial: serial, Command: command}, nil
+}
+
+// A store is the state machine.
+type store struct {
+	values table
+	latest map[string]clientReply // for each client, the reply to its highest serial
+}
+
+func newStore() *store {
+	return &store{values: table{}, latest: map[string]clientReply{}}
+}
+
+// apply carries out a request, unless it is a repeat, and returns the latest reply to its client.
+func (st *store) apply(request clientRequest) clientReply {
+	latest, ok := st.latest[request.Client]
+	if ok && request.Serial <= latest.Serial {
+		return latest
+	}
+	result, err := st.values.execute(request.Command)
+	reply := newReply(request, result, err)
+	st.latest[request.Client] = reply
 	return reply
 }
 
-// operation is a command, taken apart. To add one, change this struct, the functions parseCommand
-// and execute, and the text help in chapter 11.
-type operation struct {
-	verb   string
-	key    string
-	value  string // for set
-	amount int64  // for incr
-}
+// A table holds the keys and their values.
+type table map[string]string
 
-// missing is the answer if a key has no value.
-const missing = "(none)"
+// noValue is the result for a key that is not in the table.
+const noValue = "(none)"
 
-// parseCommand takes a line apart. The host does this before a line gets into a log, and execute
-// does it again, since the log holds text.
-func parseCommand(line string) (operation, error) {
-	verb, rest := firstWord(line)
-	key, argument := firstWord(rest)
-	o := operation{verb: verb, key: key}
-	switch verb {
-	case "set":
-		if argument == "" {
-			return operation{}, errors.New("set needs KEY VALUE")
-		}
-		if argument == missing {
-			return operation{}, fmt.Errorf("%s means that there is no value, so it cannot be one", missing)
-		}
-		o.value = argument
-	case "get", "del":
-		if key == "" || argument != "" {
-			return operation{}, fmt.Errorf("%s needs KEY, and nothing else", verb)
-		}
-	case "incr":
-		if key == "" {
-			return operation{}, errors.New("incr needs KEY [N]")
-		}
-		o.amount = 1
-		if argument != "" {
-			amount, err := strconv.ParseInt(argument, 10, 64)
-			if err != nil {
-				return operation{}, fmt.Errorf("incr needs KEY [N], and %.40q is not a number", argument)
-			}
-			o.amount = amount
-		}
-	default:
-		return operation{}, fmt.Errorf("%.40q is not a command for a server; see help", verb)
-	}
-	return o, nil
-}
-
-// execute changes the table, or reads it. If it returns an error, it has changed nothing.
-func (m *stateMachine) execute(line string) (string, error) {
-	o, err := parseCommand(line)
+// execute runs a command. If it returns an error, it has changed nothing.
+func (t table) execute(command string) (string, error) {
+	op, err := parseOperation(command)
 	if err != nil {
 		return "", err
 	}
-	switch o.verb {
+	return op.run(t)
+}
+
+// An operation is a parsed command. A new command needs a type with this method, a case in
+// parseOperation, and a line in the console's help.
+type operation interface {
+	run(t table) (result string, err error)
+}
+
+func parseOperation(command string) (operation, error) {
+	verb, rest := firstWord(command)
+	key, argument := firstWord(rest)
+	switch verb {
 	case "set":
-		m.values[o.key] = o.value
-		return "ok", nil
-	case "get":
-		return m.get(o.key), nil
-	case "del":
-		if _, ok := m.values[o.key]; !ok {
-			return missing, nil
+		if argument == "" {
+			return nil, errors.New("set needs KEY VALUE")
 		}
-		delete(m.values, o.key)
-		return "ok", nil
+		return setOp{key: key, value: argument}, nil
+	case "get":
+		if key == "" || argument != "" {
+			return nil, errors.New("get needs KEY, and nothing else")
+		}
+		return getOp{key: key}, nil
+	case "del":
+		if key == "" || argument != "" {
+			return nil, errors.New("del needs KEY, and nothing else")
+		}
+		return delOp{key: key}, nil
 	case "incr":
-		return m.increase(o.key, o.amount)
+		if key == "" {
+			return nil, errors.New("incr needs KEY [N]")
+		}
+		if argument == "" {
+			return incrOp{key: key, amount: 1}, nil
+		}
+		amount, err := strconv.ParseInt(argument, 10, 64)
+		if err != nil {
+			return nil, fmt.Errorf("incr needs KEY [N], and %.40q is not a number", argument)
+		}
+		return incrOp{key: key, amount: amount}, nil
 	default:
-		// The function parseCommand knows it, and this one does not.
-		return "", fmt.Errorf("%s is not implemented", o.verb)
+		return nil, fmt.Errorf("unknown command %.40q; see help", verb)
 	}
 }
 
-func (m *stateMachine) get(key string) string {
-	value, ok := m.values[key]
-	if !ok {
-		return missing
-	}
-	return value
-}
-
-func (m *stateMachine) increase(key string, amount int64) (string, error) {
-	value, ok := m.values[key]
-	if !ok {
-		value = "0"
-	}
-	number, err := strconv.ParseInt(value, 10, 64)
-	if err != nil {
-		return "", fmt.Errorf("%.40s is %.40q, not a number", key, value)
-	}
-	tooLarge := amount > 0 && number > math.MaxInt64-amount
-	tooSmall := amount < 0 && number < math.MinInt64-amount
-	if tooLarge || tooSmall {
-		return "", errors.New("the sum does not fit into 64 bits")
-	}
-	text := strconv.FormatInt(number+amount, 10)
-	m.values[key] = text
-	return text, nil
-}
-
-// firstWord returns the first word of a line, and the rest of it without spaces at either end.
-func firstWord(line string) (string, string) {
+// firstWord splits a line after its first word, and trims the spaces around both parts.
+func firstWord(line string) (word, rest string) {
 	line = strings.TrimSpace(line)
 	end := strings.IndexFunc(line, unicode.IsSpace)
 	if end < 0 {
@@ -874,115 +749,149 @@ func firstWord(line string) (string, string) {
 	return line[:end], strings.TrimSpace(line[end:])
 }
 
-// errNotLeader is the answer of a server that does not lead.
-var errNotLeader = errors.New("not the leader")
+type setOp struct{ key, value string }
 
-// notLeaderReply is that answer. It names the leader, if the server knows it, so that the client
-// can go there.
-func (r clientRequest) notLeaderReply(leaderID int) clientReply {
-	reply := r.newReply("", errNotLeader)
-	reply.NotLeader = true
-	reply.Leader = leaderID
-	return reply
+func (op setOp) run(t table) (string, error) {
+	t[op.key] = op.value
+	return "ok", nil
 }
 
-func (r clientRequest) newReply(result string, err error) clientReply {
-	reply := clientReply{Client: r.Client, Serial: r.Serial, Result: result}
-	if err != nil {
-		reply.Error = err.Error()
+type getOp struct{ key string }
+
+func (op getOp) run(t table) (string, error) {
+	value, ok := t[op.key]
+	if !ok {
+		return noValue, nil
 	}
-	return reply
+	return value, nil
+}
+
+type delOp struct{ key string }
+
+func (op delOp) run(t table) (string, error) {
+	if _, ok := t[op.key]; !ok {
+		return noValue, nil
+	}
+	delete(t, op.key)
+	return "ok", nil
+}
+
+type incrOp struct {
+	key    string
+	amount int64
+}
+
+func (op incrOp) run(t table) (string, error) {
+	value, ok := t[op.key]
+	if !ok {
+		value = "0"
+	}
+	number, err := strconv.ParseInt(value, 10, 64)
+	if err != nil {
+		return "", fmt.Errorf("%.40s is %.40q, not a number", op.key, value)
+	}
+	tooLarge := op.amount > 0 && number > math.MaxInt64-op.amount
+	tooSmall := op.amount < 0 && number < math.MinInt64-op.amount
+	if tooLarge || tooSmall {
+		return "", errors.New("the sum does not fit into 64 bits")
+	}
+	sum := strconv.FormatInt(number+op.amount, 10)
+	t[op.key] = sum
+	return sum, nil
+}
+
+const (
+	maxClientName = 64    // bytes
+	maxCommand    = 16384 // bytes
+)
+
+// check returns an error if a request must not get into a log.
+func (r clientRequest) check() error {
+	if !isClientName(r.Client) {
+		return fmt.Errorf("a client needs a name of 1 to %d ASCII characters, without spaces", maxClientName)
+	}
+	if r.Serial < 1 {
+		return errors.New("serials begin with 1")
+	}
+	if err := checkText(r.Command); err != nil {
+		return err
+	}
+	_, err := parseOperation(r.Command)
+	return err
+}
+
+func isClientName(name string) bool {
+	for _, r := range name {
+		if r <= ' ' || r > '~' {
+			return false
+		}
+	}
+	return name != "" && len(name) <= maxClientName
+}
+
+// checkText returns an error unless a command is one line of printable UTF-8. Other bytes would not
+// survive a file of lines, or JSON.
+func checkText(command string) error {
+	if len(command) > maxCommand {
+		return fmt.Errorf("a command has at most %d bytes", maxCommand)
+	}
+	for _, r := range command {
+		isPrintable := unicode.IsGraphic(r) || unicode.Is(unicode.Cf, r) // Emoji may contain Cf.
+		if !isPrintable || r == unicode.ReplacementChar {
+			return fmt.Errorf("a command is printable text, and %+q is not", r)
+		}
+	}
+	return nil
 }
 
 // ---- 8. The disk --------------------------------------------------------------------------------
 //
-// Each server has a file, DIR/server-N.log. It is text, and lines are only added at its end. Each
-// line is a record with a checksum in front of it:
+// Each server appends to one text file, DIR/server-N.log. A line is a checksum and a record:
 //
-//	1263d90f raft.go 3 server 1 of 1,2,3    the header: format 3, the server, and all members
+//	1263d90f raft.go 3 server 1 of 1,2,3    the header: format 3, this server, all servers
 //	309a85b9 term 3 vote 2                  currentTerm and votedFor
-//	c0710185 entry 7 3 c6dec 5 set x 1      index 7, term 3, client c6dec, serial 5, command
+//	c0710185 entry 7 3 c6dec 5 set x 1      index 7, term 3, and the request
 //
-// A later line with the same index replaces the entry, and removes all entries with higher indexes.
-// When a server starts again, it reads all records in their order. Then it knows its log, but its
-// table is empty until it learns what is committed.
+// An entry's record replaces all earlier entries from its index on. When a server starts, it
+// replays the records in order. Its store is empty until it learns which entries are committed.
 //
-// A crash may leave a last line without its end. The server removes that line when it starts again.
-// No promise relied on it, since it was never synced. Other damage may have destroyed a promise. If
-// the server notices it, it does not start. NOTES.md says what it does not notice, under "Where it
-// departs from Figure 2".
+// A crash may leave the last line unfinished. That line was never synced, so no promise depends on
+// it, and it is cut off. Any other damage may have destroyed a promise, so the server does not start.
 
-// disk keeps the state of a server in a file. After an error, the server ends, since nobody knows
-// what the file holds.
+// A disk turns changes of the persistent state into records.
 type disk struct {
-	file       lineFile
-	unfinished int // bytes that a crash had left at the end, and that were removed
+	file io.Writer // Write returns when the bytes are safe.
 
-	// This is what the file holds already. Of the log, the terms are enough: if an index has the
-	// same term in two logs, they are equal up to there (chapter 5).
+	// The file has this term and this vote.
 	currentTerm int
 	votedFor    int
-	terms       []int // of the entries, by index
 }
 
-// lineFile is an interface, since the simulator of the tests has files of its own.
-type lineFile interface {
-	add(lines []byte) error // If it returns nil, all lines are on the disk.
+// newDisk returns the disk for a file that holds this state.
+func newDisk(file io.Writer, saved persistentState) *disk {
+	return &disk{file: file, currentTerm: saved.currentTerm, votedFor: saved.votedFor}
 }
 
-// newDisk returns a disk whose file holds this state.
-func newDisk(file lineFile, state persistentState) *disk {
-	d := &disk{file: file, terms: []int{0}} // The empty entry at index 0 is always the same.
-	d.remember(state, 1)
-	return d
-}
-
-// remember notes that the file holds this state now. Before the index first, nothing has changed.
-func (d *disk) remember(state persistentState, first int) {
-	d.currentTerm = state.currentTerm
-	d.votedFor = state.votedFor
-	d.terms = d.terms[:first]
-	for _, e := range state.log[first:] {
-		d.terms = append(d.terms, e.Term)
-	}
-}
-
-// firstNewIndex returns where a log begins to differ from the one in the file.
-func (d *disk) firstNewIndex(log []*entry) int {
-	first := min(len(d.terms), len(log))
-	for first > 1 && d.terms[first-1] != log[first-1].Term {
-		first--
-	}
-	return first
-}
-
-// save writes what is new in the state.
-func (d *disk) save(state persistentState) error {
+// save appends what has changed, in a single write.
+func (d *disk) save(state persistentState, savedUpTo int) error {
 	var lines bytes.Buffer
 	if state.currentTerm != d.currentTerm || state.votedFor != d.votedFor {
-		// Both are in one line, so that a crash cannot separate them. They come before the entries,
-		// since no entry may have a later term than currentTerm.
+		// The term and the vote share a record, so that a crash cannot separate them.
 		record := fmt.Sprintf("term %d vote %d", state.currentTerm, state.votedFor)
 		lines.WriteString(lineOf(record))
 	}
-	first := d.firstNewIndex(state.log)
-	if first == len(state.log) && first < len(d.terms) {
-		// A file cannot say this. By the rules, it cannot happen, either: a follower gets back an
-		// entry that it had replaced only after it has refused a message, and a refusal leaves
-		// after a write.
-		return errors.New("the log has lost its last entries, and got no others")
-	}
-	for index := first; index < len(state.log); index++ {
-		record := fmt.Sprintf("entry %d %s", index, state.log[index].text())
+	for index := savedUpTo + 1; index < len(state.log); index++ {
+		record := "entry " + strconv.Itoa(index) + " " + state.log[index].String()
 		lines.WriteString(lineOf(record))
 	}
 	if lines.Len() == 0 {
 		return nil
 	}
-	if err := d.file.add(lines.Bytes()); err != nil {
+	if _, err := d.file.Write(lines.Bytes()); err != nil {
 		return err
 	}
-	d.remember(state, first)
+	d.currentTerm = state.currentTerm
+	d.votedFor = state.votedFor
 	return nil
 }
 
@@ -994,202 +903,54 @@ func checksum(record string) string {
 	return fmt.Sprintf("%08x", crc32.ChecksumIEEE([]byte(record)))
 }
 
-// logFile is the file of a running server. Nobody else may write to it.
-type logFile struct {
-	file *os.File
-	size int // to notice if another cluster writes to it, too
-}
-
-func (f *logFile) add(lines []byte) error {
-	if err := checkSize(f.file.Name(), f.size); err != nil {
-		return err
+// replay returns the state that a file holds, and how many of its bytes are finished lines.
+func replay(data, header string) (state persistentState, size int, err error) {
+	state = initialState()
+	headerLine := lineOf(header)
+	if len(data) < len(headerLine) && data == headerLine[:len(data)] {
+		return state, 0, nil // The file is new, or even its header is unfinished.
 	}
-	if _, err := f.file.Write(lines); err != nil {
-		return err
-	}
-	f.size += len(lines)
-	if err := f.file.Sync(); err != nil {
-		return err
-	}
-	return checkSize(f.file.Name(), f.size) // Another cluster may have written at the same moment.
-}
-
-// checkSize returns an error if a file does not have the size that this server expects. Then
-// somebody else has written to it, or has replaced it.
-func checkSize(name string, size int) error {
-	info, err := os.Stat(name)
-	if err != nil {
-		return err
-	}
-	if info.Size() != int64(size) {
-		return fmt.Errorf("somebody else writes to %s; is it another cluster with this -dir?", name)
-	}
-	return nil
-}
-
-// openDisk opens the file of a server, or makes a new one. It also returns the state that the file
-// holds.
-func openDisk(name, header string) (*disk, persistentState, error) {
-	if err := makeFolder(filepath.Dir(name)); err != nil {
-		return nil, persistentState{}, err
-	}
-	state, size, unfinished, err := recoverLog(name, header)
-	if err != nil {
-		return nil, persistentState{}, err
-	}
-	file, err := openLog(name, header, size)
-	if err != nil {
-		return nil, persistentState{}, err
-	}
-	d := newDisk(file, state)
-	d.unfinished = unfinished
-	return d, state, nil
-}
-
-// recoverLog returns what a file holds, and its size. If a crash has left an unfinished line, it
-// removes these bytes, and says how many there were. A file that does not exist is empty.
-func recoverLog(name, header string) (state persistentState, size, unfinished int, err error) {
-	data, err := os.ReadFile(name)
-	if err != nil && !errors.Is(err, os.ErrNotExist) {
-		return persistentState{}, 0, 0, err
-	}
-	state, size, err = replay(string(data), header)
-	if err != nil {
-		return persistentState{}, 0, 0, fmt.Errorf("%s: %w", name, err)
-	}
-	unfinished = len(data) - size
-	if unfinished == 0 {
-		return state, size, 0, nil
-	}
-	// Another cluster may write to this file, and have finished the line by now.
-	if err := checkSize(name, len(data)); err != nil {
-		return persistentState{}, 0, 0, err
-	}
-	// Windows cannot shorten a file that is open only for appending, so it is not open yet.
-	if err := os.Truncate(name, int64(size)); err != nil {
-		return persistentState{}, 0, 0, err
-	}
-	return state, size, unfinished, nil
-}
-
-// openLog opens a file for new lines. If it is empty, it gets the header.
-func openLog(name, header string, size int) (*logFile, error) {
-	file, err := os.OpenFile(name, os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o644)
-	if err != nil {
-		return nil, err
-	}
-	f := &logFile{file: file, size: size}
-	if size == 0 {
-		if err := f.add([]byte(lineOf(header))); err != nil {
-			file.Close()
-			return nil, err
-		}
-	}
-	if err := f.sync(); err != nil {
-		file.Close()
-		return nil, err
-	}
-	return f, nil
-}
-
-// sync makes sure that all is on the disk. What was read may not be there yet, if the last process
-// ended between a write and its sync. The name of the file must be there, too.
-func (f *logFile) sync() error {
-	if err := f.file.Sync(); err != nil {
-		return err
-	}
-	return syncFolder(filepath.Dir(f.file.Name()))
-}
-
-// makeFolder makes a folder, unless it is there already. Its name must get to the disk, too.
-func makeFolder(name string) error {
-	err := os.Mkdir(name, 0o755)
-	isOld := errors.Is(err, os.ErrExist)
-	if err != nil && !isOld {
-		return err
-	}
-	err = syncFolder(filepath.Dir(name))
-	if isOld && errors.Is(err, os.ErrPermission) {
-		return nil // This user may not read the folder above.
-	}
-	return err
-}
-
-func syncFolder(name string) error {
-	if runtime.GOOS == "windows" {
-		return nil // Windows cannot do it.
-	}
-	folder, err := os.Open(name)
-	if err != nil {
-		return err
-	}
-	defer folder.Close()
-	err = folder.Sync()
-	if errors.Is(err, syscall.EINVAL) {
-		return nil // Some file systems cannot do it, either.
-	}
-	return err
-}
-
-// replay returns what a file says, and the length of its complete lines.
-func replay(data, header string) (persistentState, int, error) {
-	state := firstState()
-	firstLine := lineOf(header)
-	records, ok := strings.CutPrefix(data, firstLine)
+	records, ok := strings.CutPrefix(data, headerLine)
 	if !ok {
-		isUnfinished := strings.HasPrefix(firstLine, data)
-		if isUnfinished {
-			return state, 0, nil // The file is new, or a crash came during its first line.
-		}
-		begin, _, _ := strings.Cut(data, "\n")
-		return persistentState{}, 0, fmt.Errorf("the file begins with %.80q, not with %q; check -n, or give all servers another -dir",
-			begin, strings.TrimSpace(firstLine))
+		found, _, _ := strings.Cut(data, "\n")
+		return persistentState{}, 0, fmt.Errorf("it begins with %.80q, not with %q",
+			found, strings.TrimSpace(headerLine))
 	}
-	end := len(firstLine)
+
+	size = len(headerLine)
 	lineNumber := 1
 	for line := range strings.Lines(records) {
 		if !strings.HasSuffix(line, "\n") {
-			break // A crash came during the last line.
+			break // This is the unfinished last line.
 		}
 		lineNumber++
-		if err := replayLine(&state, line); err != nil {
-			return persistentState{}, 0, fmt.Errorf("line %d is damaged: %w; to begin anew, give all servers another -dir",
-				lineNumber, err)
+		if err := state.replayLine(line); err != nil {
+			return persistentState{}, 0, fmt.Errorf("line %d is damaged: %w", lineNumber, err)
 		}
-		end += len(line)
+		size += len(line)
 	}
-	return state, end, nil
+	return state, size, nil
 }
 
-// replayLine changes the state as a line says.
-func replayLine(state *persistentState, line string) error {
+func (state *persistentState) replayLine(line string) error {
 	sum, record, _ := strings.Cut(strings.TrimSuffix(line, "\n"), " ")
 	if sum != checksum(record) {
 		return errors.New("wrong checksum")
 	}
-	kind, rest, _ := strings.Cut(record, " ")
-	switch kind {
-	case "term":
-		return replayTerm(state, rest)
-	case "entry":
-		return replayEntry(state, rest)
-	default:
-		return errors.New("unknown record")
+	if text, ok := strings.CutPrefix(record, "term "); ok {
+		return state.replayTerm(text)
 	}
+	if text, ok := strings.CutPrefix(record, "entry "); ok {
+		return state.replayEntry(text)
+	}
+	return errors.New("unknown record")
 }
 
-func replayTerm(state *persistentState, rest string) error {
-	termText, voteText, ok := strings.Cut(rest, " vote ")
-	if !ok {
-		return errors.New("a term needs a vote")
-	}
-	term, err := strconv.Atoi(termText)
-	if err != nil {
-		return err
-	}
-	votedFor, err := strconv.Atoi(voteText)
-	if err != nil {
-		return err
+// replayTerm takes a text such as "3 vote 2".
+func (state *persistentState) replayTerm(text string) error {
+	var term, votedFor int
+	if _, err := fmt.Sscanf(text, "%d vote %d\n", &term, &votedFor); err != nil {
+		return fmt.Errorf("bad term or vote: %w", err)
 	}
 	if term < state.currentTerm {
 		return errors.New("the term falls")
@@ -1202,572 +963,701 @@ func replayTerm(state *persistentState, rest string) error {
 	return nil
 }
 
-func replayEntry(state *persistentState, rest string) error {
-	indexText, entryText, _ := strings.Cut(rest, " ")
+// replayEntry takes a text such as "7 3 c6dec 5 set x 1".
+func (state *persistentState) replayEntry(text string) error {
+	indexText, entryText, _ := strings.Cut(text, " ")
 	index, err := strconv.Atoi(indexText)
 	if err != nil {
-		return err
+		return fmt.Errorf("bad index: %w", err)
 	}
 	if index < 1 || index > len(state.log) {
-		return errors.New("an entry before it is missing")
+		return fmt.Errorf("entry %d cannot follow entry %d", index, len(state.log)-1)
 	}
-	e := &entry{}
-	if err := e.parse(entryText); err != nil {
+	e, err := parseEntry(entryText)
+	if err != nil {
 		return err
 	}
 	if e.Term > state.currentTerm {
 		return errors.New("its term is later than currentTerm")
 	}
-	state.log = append(state.log[:index], e) // It replaces this entry, and all that follow it.
+	state.log = append(state.log[:index], e)
 	return nil
 }
 
-// text is the entry as it stands in a file and in a message. (Sprintf would be slower, and each
-// entry comes here several times.)
-func (e *entry) text() string {
-	r := e.Request
-	return strconv.Itoa(e.Term) + " " + r.Client + " " + strconv.FormatInt(r.Serial, 10) + " " + r.Command
+// String returns the entry as files and messages have it, such as "3 c6dec 5 set x 1".
+func (e entry) String() string {
+	return strconv.Itoa(e.Term) + " " + e.Command
 }
 
-// parse reads what text has written.
-func (e *entry) parse(text string) error {
-	words := strings.SplitN(text, " ", 4)
-	if len(words) < 4 {
-		return fmt.Errorf("%.40q is not an entry", text)
+// parseEntry is the reverse of String.
+func parseEntry(text string) (entry, error) {
+	termText, command, _ := strings.Cut(text, " ")
+	term, err := strconv.Atoi(termText)
+	if err != nil {
+		return entry{}, fmt.Errorf("bad term: %w", err)
 	}
-	term, err := strconv.Atoi(words[0])
+	if _, err := parseRequest(command); err != nil {
+		return entry{}, err
+	}
+	return entry{Term: term, Command: command}, nil
+}
+
+// The rest of this chapter deals with the operating system.
+
+// openLog opens a server's file for appending, or creates it. It also returns what the file holds.
+func openLog(name, header string) (*logFile, persistentState, error) {
+	state, size, err := recoverLog(name, header)
+	if err != nil {
+		return nil, persistentState{}, err
+	}
+	file, err := os.OpenFile(name, os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o644)
+	if err != nil {
+		return nil, persistentState{}, err
+	}
+	f := &logFile{file: file, size: size}
+	if err := f.prepare(header); err != nil {
+		f.Close()
+		return nil, persistentState{}, err
+	}
+	return f, state, nil
+}
+
+// recoverLog replays a file, and cuts off an unfinished last line. A missing file counts as empty.
+func recoverLog(name, header string) (state persistentState, size int, err error) {
+	data, err := os.ReadFile(name)
+	if err != nil && !errors.Is(err, os.ErrNotExist) {
+		return persistentState{}, 0, err
+	}
+	state, size, err = replay(string(data), header)
+	if err != nil {
+		return persistentState{}, 0, fmt.Errorf("%s: %w; check -n, or give all servers a new -dir", name, err)
+	}
+	if size == len(data) {
+		return state, size, nil
+	}
+	if err := checkSize(name, len(data)); err != nil {
+		return persistentState{}, 0, err
+	}
+	if err := os.Truncate(name, int64(size)); err != nil {
+		return persistentState{}, 0, err
+	}
+	log.Printf("%s had an unfinished last line; %d bytes were cut off", name, len(data)-size)
+	return state, size, nil
+}
+
+// checkSize returns an error if somebody else has changed or removed a file. That happens when a
+// person starts two clusters in one directory, and both would then lose their promises.
+func checkSize(name string, size int) error {
+	info, err := os.Stat(name)
 	if err != nil {
 		return err
 	}
-	serial, err := strconv.ParseInt(words[2], 10, 64)
-	if err != nil {
-		return err
+	if info.Size() != int64(size) {
+		return fmt.Errorf("somebody else writes to %s; give each cluster its own -dir", name)
 	}
-	e.Term = term
-	e.Request = clientRequest{Client: words[1], Serial: serial, Command: words[3]}
 	return nil
 }
 
-// MarshalText and UnmarshalText make encoding/json use the same text. So a message has
-// "Entries":["3 c6dec 5 set x 1"].
-func (e *entry) MarshalText() ([]byte, error) {
-	return []byte(e.text()), nil
+// A logFile is a file that syncs every write.
+type logFile struct {
+	file *os.File
+	size int // as this server has left it
 }
 
-func (e *entry) UnmarshalText(text []byte) error {
-	return e.parse(string(text))
+// prepare gives a new file its header, and makes sure that the file and its name are on the disk.
+// Even an old file may not be, if the last process died between a write and its sync.
+func (f *logFile) prepare(header string) error {
+	if f.size == 0 {
+		if _, err := io.WriteString(f, lineOf(header)); err != nil {
+			return err
+		}
+	}
+	if err := f.file.Sync(); err != nil {
+		return err
+	}
+	return syncDir(filepath.Dir(f.file.Name()))
+}
+
+// Write appends to the file, and returns when the bytes are on the disk.
+func (f *logFile) Write(data []byte) (int, error) {
+	if err := checkSize(f.file.Name(), f.size); err != nil {
+		return 0, err
+	}
+	n, err := f.file.Write(data)
+	if err != nil {
+		return n, err
+	}
+	f.size += n
+	if err := f.file.Sync(); err != nil {
+		return n, err
+	}
+	return n, checkSize(f.file.Name(), f.size) // Somebody may have written at the same moment.
+}
+
+func (f *logFile) Close() error {
+	return f.file.Close()
+}
+
+// makeDir creates a directory and its parents, and makes sure that the new names are on the disk.
+func makeDir(dir string) error {
+	parent := filepath.Dir(dir)
+	_, err := os.Stat(dir)
+	if !errors.Is(err, os.ErrNotExist) || parent == dir {
+		return err
+	}
+	if err := makeDir(parent); err != nil {
+		return err
+	}
+	if err := os.MkdirAll(dir, 0o755); err != nil { // Unlike Mkdir, it lets another server be first.
+		return err
+	}
+	return syncDir(parent)
+}
+
+// syncDir puts the names in a directory on the disk, on systems that can do so.
+func syncDir(dir string) error {
+	if runtime.GOOS == "windows" {
+		return nil
+	}
+	file, err := os.Open(dir)
+	if err != nil {
+		return err
+	}
+	defer file.Close()
+	err = file.Sync()
+	if errors.Is(err, syscall.EINVAL) {
+		return nil // This file system does not sync directories.
+	}
+	return err
 }
 
 // ---- 9. The network and the loop ----------------------------------------------------------------
 //
-// A datagram holds one JSON object: a message between servers, a client's request, or the reply to
-// it.
+// Servers and clients talk over UDP, which loses, repeats and reorders just as Raft allows. Each
+// datagram is one JSON object:
 //
-//	{"message":{"From":2,"To":1,"Term":3,"AppendEntries":{"LeaderID":2,"PrevLogIndex":6,
-//	 "PrevLogTerm":2,"Entries":["3 c6dec 5 set x 1"],"LeaderCommit":6}}}
+//	{"message":{"from":2,"to":1,"term":3,"requestVoteReply":{"voteGranted":true}}}
 //	{"clientRequest":{"client":"c6dec","serial":5,"command":"set x 1"}}
 //	{"clientReply":{"client":"c6dec","serial":5,"result":"ok"}}
 
+// A datagram has exactly one of its fields set.
 type datagram struct {
 	Message       *message       `json:"message,omitempty"`
 	ClientRequest *clientRequest `json:"clientRequest,omitempty"`
 	ClientReply   *clientReply   `json:"clientReply,omitempty"`
-
-	sender netip.AddrPort // It is known from the network.
 }
 
-// encode returns a datagram as JSON, with a newline at its end.
-func encode(d datagram) []byte {
-	var data bytes.Buffer
-	encoder := json.NewEncoder(&data)
-	encoder.SetEscapeHTML(false) // Otherwise, JSON writes "<" as six bytes.
-	if err := encoder.Encode(d); err != nil {
-		panic(err) // A datagram holds nothing that JSON does not know.
-	}
-	return data.Bytes()
+// A network sends datagrams. It reports no errors, since any datagram may get lost anyway.
+type network interface {
+	send(to netip.AddrPort, d datagram)
 }
 
-// host is a server together with its disk, its network and its clock. One goroutine owns the server
-// and its disk, so nothing here needs a lock. Two others give it work: one sends ticks, and one
-// reads datagrams.
+// A host connects a server to its store, its disk and its network. It is the server's environment.
+// The tests run this same host, with a simulated file and a simulated network.
 type host struct {
 	server    *server
+	store     *store
 	disk      *disk
-	conn      *net.UDPConn
-	addresses map[int]netip.AddrPort
-
-	ticks     chan struct{}
-	datagrams chan datagram
-
-	unreachable map[int]bool // the servers to which the last message could not be sent
-
-	// The experiments change these (chapter 10).
-	frozen bool         // the clock stands still
-	cut    map[int]bool // messages from and to these servers get lost
-	watch  int          // how much this server tells
+	network   network
+	addresses map[int]netip.AddrPort           // of all servers
+	waiting   map[clientRequest]netip.AddrPort // on leaders, the requests that await an answer
 }
 
-// run repeats the steps of the server for ever.
-func (h *host) run() error {
-	for {
-		if err := h.takeInputs(); err != nil {
-			return err
-		}
-		h.server.step()
-		h.server.sendAhead(h)
-		if err := h.server.perform(h); err != nil {
-			return err
-		}
+func newHost(s *server, d *disk, n network, addresses map[int]netip.AddrPort) *host {
+	return &host{
+		server:    s,
+		store:     newStore(),
+		disk:      d,
+		network:   n,
+		addresses: addresses,
+		waiting:   map[clientRequest]netip.AddrPort{},
 	}
 }
 
-// sendAhead sends AppendEntries, and leaves all other messages to perform. So the followers write
-// at the same time as the leader. With few clients, up to a third more commands are done in the
-// same time. The figure does not have this, but allows it.
-//
-// AppendEntries promise nothing. If the leader crashes before its write, it loses entries that a
-// follower may have. That does no harm: the leader's term has been on its disk since it asked for
-// votes, so it can lead again only in a later term. Then no other entry gets the same index and
-// term.
-func (s *server) sendAhead(env environment) {
-	var others []message
-	for _, m := range s.outbox.messages {
-		if m.AppendEntries != nil {
-			env.sendMessage(m)
-		} else {
-			others = append(others, m)
-		}
-	}
-	s.outbox.messages = others
+func (h *host) tick() {
+	h.server.tick()
 }
 
-// takeInputs waits for an input, and then takes all that have come by then. So the more clients
-// there are, the more commands share one write to the disk.
-func (h *host) takeInputs() error {
-	if err := h.takeOneInput(); err != nil {
-		return err
+func (h *host) receive(from netip.AddrPort, d datagram) error {
+	if d.Message != nil {
+		return h.receiveMessage(*d.Message)
 	}
-	// Only this goroutine takes inputs, so it will not have to wait for these.
-	waiting := len(h.ticks) + len(h.datagrams)
-	for range waiting {
-		if err := h.takeOneInput(); err != nil {
-			return err
-		}
+	if d.ClientRequest != nil {
+		h.receiveRequest(from, *d.ClientRequest)
 	}
 	return nil
 }
 
-// takeOneInput takes a tick or a datagram.
-func (h *host) takeOneInput() error {
-	select {
-	case <-h.ticks:
-		if !h.frozen {
-			h.server.tick()
-		}
-	case d := <-h.datagrams:
-		if d.ClientRequest != nil {
-			h.takeRequest(d.sender, *d.ClientRequest)
-		}
-		if d.Message != nil && !h.isCut(*d.Message) {
-			return h.server.receiveChecked(*d.Message)
-		}
-	}
-	return nil
-}
-
-// receiveChecked receives a message. After that, the last committed entry must still be there, and
-// the term must still have the same leader (Figure 3 of the paper). Both can go wrong if somebody
-// has changed a rule of Part I, has removed a file, or has started servers that disagree about the
-// members. Then the server stops before it saves or sends anything.
-func (s *server) receiveChecked(m message) error {
-	commitIndex := s.commitIndex
-	commitTerm := s.log[commitIndex].Term
-	currentTerm := s.currentTerm
-	leaderID := s.leaderID
+// receiveMessage gives a message to the rules, and checks two guarantees of the paper's Figure 3.
+// They fail only if somebody has changed a rule, removed a file, or given the servers different
+// members. The server then stops before it saves or sends anything.
+func (h *host) receiveMessage(m message) error {
+	s := h.server
+	oldTerm := s.currentTerm
+	oldLeader := s.leaderID
+	committedIndex := s.commitIndex
+	committedTerm := s.log[committedIndex].Term
 
 	s.receive(m)
 
-	if !s.hasEntry(commitIndex, commitTerm) {
-		return fmt.Errorf("entry %d was replaced, but a committed entry is never replaced", commitIndex)
+	if !s.hasEntry(committedIndex, committedTerm) {
+		return fmt.Errorf("entry %d was replaced, but a committed entry is never replaced", committedIndex)
 	}
-	if s.currentTerm == currentTerm && leaderID != none && s.leaderID != leaderID {
-		return fmt.Errorf("S%d and S%d both lead, but a term has at most one leader", leaderID, s.leaderID)
+	if s.currentTerm == oldTerm && oldLeader != none && s.leaderID != oldLeader {
+		return fmt.Errorf("S%d and S%d both lead, but a term has at most one leader", oldLeader, s.leaderID)
 	}
 	return nil
 }
 
-// takeRequest gives a command to the rules. Only experiments are for the host itself.
-func (h *host) takeRequest(client netip.AddrPort, request clientRequest) {
-	verb, _ := firstWord(request.Command)
-	if _, ok := experiments[verb]; ok {
-		result, err := h.runExperiment(client, request.Command)
-		h.server.replyToClient(client, request.newReply(result, err))
-		return
-	}
+// receiveRequest gives a client's request to the rules, and remembers where to answer.
+func (h *host) receiveRequest(from netip.AddrPort, request clientRequest) {
 	if err := request.check(); err != nil {
-		h.server.replyToClient(client, request.newReply("", err))
+		h.answer(from, newReply(request, "", err))
 		return
 	}
-	h.server.submit(client, request)
-}
-
-// The next three functions make a host the environment of its server.
-
-func (h *host) save(state persistentState) error {
-	return h.disk.save(state)
-}
-
-func (h *host) sendMessage(m message) {
-	if h.isCut(m) {
+	s := h.server
+	if err := s.submit(request.String()); err != nil {
+		reply := newReply(request, "", err)
+		if s.leaderID != none {
+			reply.Leader = s.leaderID
+			reply.Address = h.addresses[s.leaderID].String()
+		}
+		h.answer(from, reply)
 		return
 	}
-	data := encode(datagram{Message: &m})
-	if h.watch == watchMessages {
-		fmt.Fprintf(os.Stderr, "S%d sends %s", m.From, data)
-	}
-	_, err := h.conn.WriteToUDPAddrPort(data, h.addresses[m.To])
-	if err != nil && !h.unreachable[m.To] { // This is told only when it begins.
-		fmt.Fprintf(os.Stderr, "S%d cannot send to S%d: %v\n", m.From, m.To, err)
-	}
-	h.unreachable[m.To] = err != nil
+	h.waiting[request] = from
+	s.narrate("Lead2", "appends entry %d: %s", s.lastLogIndex(), request.Command)
 }
 
-func (h *host) sendReply(reply clientReply) {
-	if reply.Leader != none {
-		reply.Address = h.addresses[reply.Leader].String()
-	}
-	_, err := h.conn.WriteToUDPAddrPort(encode(datagram{ClientReply: &reply}), reply.to)
-	if err != nil { // The reply is lost, and the client can ask again.
-		fmt.Fprintf(os.Stderr, "S%d cannot answer a client: %v\n", h.server.id, err)
-	}
+func (h *host) answer(to netip.AddrPort, reply clientReply) {
+	h.network.send(to, datagram{ClientReply: &reply})
 }
 
-// isCut reports whether a message gets lost. A server that has its own number in h.cut is cut off
-// from all others. Clients always get through.
-func (h *host) isCut(m message) bool {
-	return h.cut[m.From] || h.cut[m.To]
+// step finishes the work on all inputs since the last step.
+func (h *host) step() error {
+	h.server.step()
+	if h.server.role != leader {
+		clear(h.waiting) // These clients will ask the next leader.
+	}
+	return h.server.perform(h)
 }
 
-// sendTicks gives the loop a tick, again and again.
-func (h *host) sendTicks(tickLength time.Duration) {
-	for range time.Tick(tickLength) {
-		h.addTick()
-	}
+// The next three methods are the ones that perform calls.
+
+func (h *host) save(state persistentState, savedUpTo int) error {
+	return h.disk.save(state, savedUpTo)
 }
 
-// maxWaitingTicks is how many ticks wait while the loop is busy. All others are dropped. So a write
-// that takes a little longer does not slow down the clock. But if the disk hangs for ten seconds,
-// the server does not count them all afterwards, and gives the leader time to send a heartbeat. If
-// the whole process sleeps for ten seconds, time.Tick drops what it has missed. So the server goes
-// on as if no time had passed, until it hears of a later term.
-const maxWaitingTicks = 5
-
-func (h *host) addTick() {
-	select {
-	case h.ticks <- struct{}{}:
-	default: // The channel is full, so this tick is dropped.
-	}
+func (h *host) transmit(m message) {
+	h.network.send(h.addresses[m.To], datagram{Message: &m})
 }
 
-// readDatagrams gives the loop what arrives. If something has to be ignored, it tells the reason,
-// but only once for each sender, and only for the first twenty of them.
-func (h *host) readDatagrams() error {
-	buffer := make([]byte, maxDatagram)
-	hasTold := map[netip.AddrPort]bool{}
-	for {
-		size, sender, err := h.conn.ReadFromUDPAddrPort(buffer)
-		if err != nil {
-			return err // Lost datagrams are no error, so this is serious.
-		}
-		d, err := h.decode(buffer[:size], sender)
-		if err != nil {
-			if !hasTold[sender] && len(hasTold) < 20 {
-				fmt.Fprintf(os.Stderr, "a datagram from %v was ignored: %v\n", sender, err)
-				hasTold[sender] = true
-			}
-			continue
-		}
-		h.datagrams <- d
-	}
-}
-
-// decode reads a datagram. Anybody may send a request, but a message must come from the address of
-// its server. (This trusts those addresses: a server that lies can do harm.)
-func (h *host) decode(data []byte, sender netip.AddrPort) (datagram, error) {
-	var d datagram
-	if err := json.Unmarshal(data, &d); err != nil {
-		return datagram{}, err
-	}
-	if d.Message != nil && sender != h.addresses[d.Message.From] {
-		return datagram{}, errors.New("a server has another address; do all have the same -peers?")
-	}
-	d.sender = sender
-	return d, nil
-}
-
-// newHost gets a server ready. It takes the port first: if the same server runs already, this
-// process must not touch its file.
-func newHost(o options) (*host, error) {
-	conn, err := net.ListenUDP("udp", net.UDPAddrFromAddrPort(o.addresses[o.id]))
+func (h *host) apply(command string) error {
+	request, err := parseRequest(command)
 	if err != nil {
-		return nil, fmt.Errorf("server %d cannot use its address; does it run already? (%w)", o.id, err)
+		return err
+	}
+	reply := h.store.apply(request)
+	client, isWaiting := h.waiting[request]
+	delete(h.waiting, request)
+	if isWaiting && reply.Serial == request.Serial { // An outdated request gets no answer.
+		h.answer(client, reply) // [Lead2]
+	}
+	return nil
+}
+
+// A handler is what the loop drives: a host, or a host inside the laboratory of chapter 10.
+type handler interface {
+	tick()
+	receive(from netip.AddrPort, d datagram) error
+	step() error
+}
+
+// A packet is a datagram that has arrived.
+type packet struct {
+	from     netip.AddrPort
+	datagram datagram
+}
+
+// loop is the one goroutine that touches a server, so nothing needs a lock. It waits for an input,
+// takes all others that have arrived by then, and makes one step. The more clients there are, the
+// more commands share one write to the disk. The loop returns only with an error.
+func loop(h handler, ticks <-chan struct{}, packets <-chan packet) error {
+	for {
+		select {
+		case <-ticks:
+			h.tick()
+		case p := <-packets:
+			if err := h.receive(p.from, p.datagram); err != nil {
+				return err
+			}
+		}
+		for range len(ticks) {
+			<-ticks
+			h.tick()
+		}
+		for range len(packets) {
+			p := <-packets
+			if err := h.receive(p.from, p.datagram); err != nil {
+				return err
+			}
+		}
+		if err := h.step(); err != nil {
+			return err
+		}
+	}
+}
+
+// startClock returns a channel that gets a tick at every interval.
+//
+// A few ticks can wait while the loop is busy, so that a slow write does not slow down the clock.
+// Further ticks are dropped. So a server that has slept for ten seconds, or has waited that long for
+// its disk, goes on as if almost no time had passed. The next message tells it what it has missed.
+func startClock(interval time.Duration) <-chan struct{} {
+	ticks := make(chan struct{}, heartbeatInterval)
+	go func() {
+		for range time.Tick(interval) {
+			ticks <- struct{}{}
+		}
+	}()
+	return ticks
+}
+
+const (
+	maxDatagram  = 65507   // bytes; this is the limit of UDP over IPv4
+	socketBuffer = 1 << 20 // bytes; the default is too small for many clients
+)
+
+// A socket is the real network.
+type socket struct {
+	conn      *net.UDPConn
+	addresses map[int]netip.AddrPort // of all servers
+	warnings  throttle               // about datagrams that could not be sent
+}
+
+// listen takes the address of one server.
+func listen(id int, addresses map[int]netip.AddrPort) (*socket, error) {
+	conn, err := net.ListenUDP("udp", net.UDPAddrFromAddrPort(addresses[id]))
+	if err != nil {
+		return nil, fmt.Errorf("%w; is server %d running already?", err, id)
 	}
 	if err := setBuffers(conn); err != nil {
 		conn.Close()
 		return nil, err
 	}
-	name := filepath.Join(o.dir, fmt.Sprintf("server-%d.log", o.id))
-	header := fmt.Sprintf("raft.go 3 server %d of %s", o.id, joinIDs(o.ids()))
-	d, state, err := openDisk(name, header)
-	if err != nil {
-		conn.Close()
-		return nil, err
-	}
-	var peers []int
-	for _, id := range o.ids() {
-		if id != o.id {
-			peers = append(peers, id)
-		}
-	}
-	random := rand.New(rand.NewPCG(rand.Uint64(), rand.Uint64()))
-	return &host{
-		server:    newServer(o.id, peers, state, random),
-		disk:      d,
-		conn:      conn,
-		addresses: o.addresses,
-		ticks:     make(chan struct{}, maxWaitingTicks),
-		// If this is full, the next datagrams wait in the buffer of the system.
-		datagrams:   make(chan datagram, 1024),
-		unreachable: map[int]bool{},
-		frozen:      o.freeze,
-		cut:         map[int]bool{},
-	}, nil
+	return &socket{conn: conn, addresses: addresses}, nil
 }
 
-// setBuffers makes room for many datagrams at once, and for large ones.
 func setBuffers(conn *net.UDPConn) error {
-	if err := conn.SetReadBuffer(1 << 20); err != nil {
+	if err := conn.SetReadBuffer(socketBuffer); err != nil {
 		return err
 	}
-	return conn.SetWriteBuffer(1 << 20)
+	return conn.SetWriteBuffer(socketBuffer)
 }
 
-const (
-	maxCommand     = 16384   // bytes; a command fits into a datagram, even if JSON doubles it
-	maxEntriesSize = 60000   // bytes of all entries in a datagram; over IPv4, it has room for 65,507
-	maxDatagram    = 1 << 16 // bytes
-)
+func (s *socket) send(to netip.AddrPort, d datagram) {
+	if _, err := s.conn.WriteToUDPAddrPort(encode(d), to); err != nil {
+		s.warnings.printf("a datagram was not sent: %v", err)
+	}
+}
 
-// check returns an error if a request must not get into a log.
-func (r clientRequest) check() error {
-	if !isName(r.Client) {
-		return errors.New("a client needs a name of 1 to 64 printable ASCII characters, without spaces")
+// read passes on the datagrams that arrive. It returns only with an error.
+func (s *socket) read(packets chan<- packet) error {
+	var warnings throttle
+	buffer := make([]byte, maxDatagram)
+	for {
+		size, from, err := s.conn.ReadFromUDPAddrPort(buffer)
+		if err != nil {
+			return err
+		}
+		var d datagram
+		if err := json.Unmarshal(buffer[:size], &d); err != nil {
+			warnings.printf("a datagram from %v was ignored: %v", from, err)
+			continue
+		}
+		// Anybody may be a client, but a message must come from the address of its server. Beyond
+		// that, the servers trust each other, as Raft does.
+		if d.Message != nil && from != s.addresses[d.Message.From] {
+			warnings.printf("a message from %v was ignored; do all servers have the same -peers?", from)
+			continue
+		}
+		packets <- packet{from: from, datagram: d}
 	}
-	if r.Serial < 1 {
-		return errors.New("serials begin with 1")
+}
+
+// A throttle prints at most one line in ten seconds, so that a lasting problem causes no flood.
+type throttle struct {
+	last time.Time
+}
+
+func (t *throttle) printf(format string, args ...any) {
+	if time.Since(t.last) >= 10*time.Second {
+		log.Printf(format, args...)
+		t.last = time.Now()
 	}
-	if err := checkLine(r.Command); err != nil {
+}
+
+// encode returns a datagram as one line of JSON.
+func encode(d datagram) []byte {
+	var data bytes.Buffer
+	encoder := json.NewEncoder(&data)
+	encoder.SetEscapeHTML(false) // Otherwise "<" would take six bytes.
+	if err := encoder.Encode(d); err != nil {
+		panic(err) // Every value of this type can be encoded.
+	}
+	return data.Bytes()
+}
+
+// MarshalText makes an entry one string in JSON. That is shorter than an object, and faster.
+func (e entry) MarshalText() ([]byte, error) {
+	return []byte(e.String()), nil
+}
+
+func (e *entry) UnmarshalText(text []byte) error {
+	parsed, err := parseEntry(string(text))
+	if err != nil {
 		return err
 	}
-	_, err := parseCommand(r.Command)
-	return err
-}
-
-func isName(text string) bool {
-	for _, r := range text {
-		if r <= ' ' || r > '~' {
-			return false
-		}
-	}
-	return len(text) >= 1 && len(text) <= 64
-}
-
-// checkLine returns an error if a command is not a line of text. A line end would split its record
-// in the file. Broken UTF-8 is refused, too: Go and JSON read it as the replacement character.
-func checkLine(line string) error {
-	if len(line) > maxCommand {
-		return fmt.Errorf("a command has at most %d bytes", maxCommand)
-	}
-	for _, r := range line {
-		isText := unicode.IsGraphic(r) || unicode.Is(unicode.Cf, r) // Cf has what joins some emoji.
-		if !isText || r == unicode.ReplacementChar {
-			return errors.New("a command is a line of printable text; for arrow keys, see NOTES.md")
-		}
-	}
+	*e = parsed
 	return nil
 }
 
-// firstThatFit returns the first entries, as many as fit into a datagram. They are a part of the
-// log itself, and leave before the log can change.
-func firstThatFit(entries []*entry) []*entry {
-	size := 0
+// firstBatch returns the first entries, as many as fit into a datagram. Even the longest command
+// fits. The result is a copy, since the log may change before the message leaves.
+func firstBatch(entries []entry) []entry {
+	const (
+		messageOverhead = 500 // bytes around all entries, at most
+		entryOverhead   = 25  // bytes around one command, at most
+	)
+	size := messageOverhead
 	for i, e := range entries {
-		text := e.text()
-		// JSON puts a backslash before each of these. It writes all others as they are.
-		escapes := strings.Count(text, `"`) + strings.Count(text, `\`)
-		size += len(text) + escapes + 3 // two quotes and a comma
-		if size > maxEntriesSize {
-			return entries[:i]
+		// In printable text, JSON escapes only these two characters.
+		escapes := strings.Count(e.Command, `"`) + strings.Count(e.Command, `\`)
+		size += entryOverhead + len(e.Command) + escapes
+		if size > maxDatagram {
+			return slices.Clone(entries[:i])
 		}
 	}
-	return entries
+	return slices.Clone(entries)
 }
 
 // ======== PART III: THE LABORATORY ===============================================================
 //
-// This part has no more rules. It has the experiments, the console, and main, so you may stop here,
-// too.
+// There is no more Raft in this part, and Parts I and II work without it. It is the tool for the
+// experiments: you need to use it, but you need not read it.
 
 // ---- 10. Narration and experiments --------------------------------------------------------------
 //
-// A server tells what happens to it, in one line for each event: its name, its role, its term, the
-// tag of the rule, and a text.
+// A server narrates each event in one line, with its role, its term and the tag of the rule:
 //
 //	S2 follower  t1 RV2    votes for S1
 //
-// The line comes when the server decides something, and that is before it saves it. If its disk
-// fails at this moment, the vote never leaves.
-//
-// The server also obeys commands that stop its clock, cut its wires, or ask what it knows.
+// The line appears when the server decides, which is before it saves or sends. So the lines of
+// several servers are in the order of cause and effect.
 
-// The flag -watch and the command watch have these numbers.
+// A lab stands between a host and the world. It can stop the host's clock, cut its wires, and show
+// what it knows. It is the handler for the loop, and the network for the host.
+type lab struct {
+	host    *host
+	network network // the real one
+
+	frozen bool         // the clock stands still
+	cutOff map[int]bool // messages from and to these servers get lost
+	watch  watchLevel
+}
+
+// newLab puts a host into a lab.
+func newLab(h *host, frozen bool, watch watchLevel) *lab {
+	l := &lab{host: h, network: h.network, frozen: frozen, cutOff: map[int]bool{}, watch: watch}
+	h.network = l
+	h.server.narrate = l.narrate
+	return l
+}
+
+// A watchLevel says how much a server narrates.
+type watchLevel int
+
 const (
-	watchNothing  = 0
-	watchEvents   = 1
-	watchMessages = 2 // and events, too
+	watchNothing watchLevel = iota
+	watchEvents
+	watchMessages // and events
 )
 
-func (h *host) setWatch(level int) {
-	h.watch = level
-	if level == watchNothing {
-		h.server.narration = nil
-	} else {
-		h.server.narration = os.Stderr
+func parseWatchLevel(text string) (watchLevel, error) {
+	number, err := strconv.Atoi(text)
+	level := watchLevel(number)
+	if err != nil || level < watchNothing || level > watchMessages {
+		return 0, errors.New("the level is 0, 1 or 2")
+	}
+	return level, nil
+}
+
+func (l *lab) narrate(rule, format string, args ...any) {
+	if l.watch >= watchEvents {
+		log.Print(eventLine(l.host.server, rule, fmt.Sprintf(format, args...)))
 	}
 }
 
-// tell narrates an event. The tag is that of a rule.
-func (s *server) tell(tag, format string, args ...any) {
-	if s.narration == nil {
-		return // Formatting takes time, even if nobody reads the line.
-	}
-	event := fmt.Sprintf(format, args...)
-	line := fmt.Sprintf("S%d %-9s t%d %-6s %s", s.id, s.role, s.currentTerm, tag, event)
-	fmt.Fprintln(s.narration, clip(line, maxWidth))
+func eventLine(s *server, rule, event string) string {
+	line := fmt.Sprintf("S%d %-9s t%d %-6s %s", s.id, s.role, s.currentTerm, rule, event)
+	return clip(line, screenWidth)
 }
 
-// tellVictory says who has voted for the new leader.
-func (s *server) tellVictory() {
-	voters := slices.Sorted(maps.Keys(s.votes))
-	s.tell("Cand2", "wins with the votes of %s", serverNames(voters))
-}
-
-// Events and pictures are for a terminal with 24 lines of 80 characters.
-const (
-	maxLines = 23
-	maxWidth = 79
-)
-
-func clip(text string, length int) string {
-	characters := []rune(text)
-	if len(characters) <= length {
-		return text
-	}
-	return string(characters[:length-2]) + ".."
-}
-
-// serverNames writes servers for people, such as S1 S2.
-func serverNames(ids []int) string {
+// serverNames returns a set of servers as in "S1 S2".
+func serverNames(servers map[int]bool) string {
 	var names []string
-	for _, id := range ids {
-		names = append(names, fmt.Sprintf("S%d", id))
+	for _, id := range slices.Sorted(maps.Keys(servers)) {
+		names = append(names, serverName(id))
 	}
 	return strings.Join(names, " ")
 }
 
-// joinIDs writes servers as files and commands have them, such as 1,2,3.
-func joinIDs(ids []int) string {
-	var numbers []string
-	for _, id := range ids {
-		numbers = append(numbers, strconv.Itoa(id))
+func serverName(id int) string {
+	return fmt.Sprintf("S%d", id)
+}
+
+func (l *lab) tick() {
+	if !l.frozen {
+		l.host.tick()
 	}
-	return strings.Join(numbers, ",")
 }
 
-// experiment is a command that a host carries out itself. Commands for the data go through the log.
-type experiment struct {
-	arguments int // how many it needs
-	onlyReads bool
+func (l *lab) step() error {
+	return l.host.step()
 }
 
-var experiments = map[string]experiment{
-	"look":    {arguments: 0, onlyReads: true},
-	"peek":    {arguments: 1, onlyReads: true},
-	"timeout": {arguments: 0},
-	"freeze":  {arguments: 0},
-	"thaw":    {arguments: 0},
-	"tick":    {arguments: 0}, // The console turns tick 5 into five of these.
-	"cut":     {arguments: 1},
-	"heal":    {arguments: 0},
-	"watch":   {arguments: 1},
+func (l *lab) send(to netip.AddrPort, d datagram) {
+	if l.isLost(d) {
+		return
+	}
+	if d.Message != nil && l.watch == watchMessages {
+		log.Printf("S%d sends %s", d.Message.From, encode(d))
+	}
+	l.network.send(to, d)
 }
 
-func (h *host) runExperiment(client netip.AddrPort, command string) (string, error) {
+func (l *lab) receive(from netip.AddrPort, d datagram) error {
+	if l.isLost(d) {
+		return nil
+	}
+	if d.ClientRequest == nil || !isControl(d.ClientRequest.Command) {
+		return l.host.receive(from, d)
+	}
+	result, err := l.runControl(from, d.ClientRequest.Command)
+	reply := newReply(*d.ClientRequest, result, err)
+	if err := l.host.step(); err != nil { // The answer comes after the effects.
+		return err
+	}
+	l.host.answer(from, reply)
+	return nil
+}
+
+// isLost reports whether a datagram would travel on a wire that is cut. Clients always get through.
+func (l *lab) isLost(d datagram) bool {
+	m := d.Message
+	return m != nil && (l.cutOff[m.From] || l.cutOff[m.To])
+}
+
+// A control is a command for the lab. It arrives as a client's request, but stays out of the log.
+// So a control that arrives twice is carried out twice.
+type control struct {
+	run         func(l *lab, argument string) (string, error)
+	hasArgument bool
+	readOnly    bool
+}
+
+var controls = map[string]control{
+	"look":    {run: (*lab).look, readOnly: true},
+	"peek":    {run: (*lab).peek, readOnly: true, hasArgument: true},
+	"timeout": {run: (*lab).timeout},
+	"freeze":  {run: (*lab).freeze},
+	"thaw":    {run: (*lab).thaw},
+	"tick":    {run: (*lab).tickOnce},
+	"cut":     {run: (*lab).cut, hasArgument: true},
+	"heal":    {run: (*lab).heal},
+	"watch":   {run: (*lab).setWatch, hasArgument: true},
+}
+
+func isControl(command string) bool {
+	verb, _ := firstWord(command)
+	_, ok := controls[verb]
+	return ok
+}
+
+func (l *lab) runControl(from netip.AddrPort, command string) (string, error) {
 	verb, argument := firstWord(command)
-	if len(strings.Fields(argument)) != experiments[verb].arguments {
-		return "", fmt.Errorf("wrong number of arguments for %s; see help", verb)
+	c := controls[verb]
+	if c.hasArgument && len(strings.Fields(argument)) != 1 {
+		return "", fmt.Errorf("%s needs one argument; see help", verb)
 	}
-	if !experiments[verb].onlyReads && !h.isOnThisMachine(client) {
+	if !c.hasArgument && argument != "" {
+		return "", fmt.Errorf("%s takes no argument", verb)
+	}
+	ownAddress := l.host.addresses[l.host.server.id]
+	isLocal := from.Addr().IsLoopback() || from.Addr() == ownAddress.Addr()
+	if !c.readOnly && !isLocal {
 		return "", errors.New("a server obeys only its own machine")
 	}
-	switch verb {
-	case "look":
-		text, err := json.Marshal(newView(h))
-		return string(text), err
-	case "peek": // This reads the server's own table, which may be old.
-		return h.server.machine.get(argument), nil
-	case "timeout":
-		if h.server.role == leader || h.server.hasWon() {
-			return "", errors.New("a leader has no election timeout")
-		}
-		h.server.startElection()
-	case "freeze":
-		h.frozen = true
-	case "thaw":
-		h.frozen = false
-	case "tick":
-		h.server.tick()
-	case "cut":
-		ids, err := parseServers(argument, h.addresses)
-		if err != nil {
-			return "", err
-		}
-		for _, id := range ids {
-			h.cut[id] = true
-		}
-	case "heal":
-		clear(h.cut)
-	case "watch":
-		level, err := strconv.Atoi(argument)
-		if err != nil || level < watchNothing || level > watchMessages {
-			return "", errors.New("watch needs the level 0, 1 or 2")
-		}
-		h.setWatch(level)
-	default:
-		return "", fmt.Errorf("%s is not implemented", verb)
+	return c.run(l, argument)
+}
+
+// peek reads this server's own table, which may be behind.
+func (l *lab) peek(key string) (string, error) {
+	return getOp{key: key}.run(l.host.store.values)
+}
+
+func (l *lab) timeout(string) (string, error) {
+	if l.host.server.role == leader {
+		return "", errors.New("a leader has no election timeout")
+	}
+	l.host.server.startElection()
+	return "ok", nil
+}
+
+func (l *lab) freeze(string) (string, error) {
+	l.frozen = true
+	return "ok", nil
+}
+
+func (l *lab) thaw(string) (string, error) {
+	l.frozen = false
+	return "ok", nil
+}
+
+func (l *lab) tickOnce(string) (string, error) {
+	l.host.tick()
+	return "ok", nil
+}
+
+func (l *lab) cut(list string) (string, error) {
+	ids, err := parseServers(list, l.host.addresses)
+	if err != nil {
+		return "", err
+	}
+	for _, id := range ids {
+		l.cutOff[id] = true
 	}
 	return "ok", nil
 }
 
-// isOnThisMachine reports whether a sender has a loopback address, or that of the server.
-func (h *host) isOnThisMachine(sender netip.AddrPort) bool {
-	return sender.Addr().IsLoopback() || sender.Addr() == h.addresses[h.server.id].Addr()
+func (l *lab) heal(string) (string, error) {
+	clear(l.cutOff)
+	return "ok", nil
 }
 
-// parseServers reads a list such as 2,3 or S2,S3.
-func parseServers(text string, addresses map[int]netip.AddrPort) ([]int, error) {
+func (l *lab) setWatch(text string) (string, error) {
+	level, err := parseWatchLevel(text)
+	if err != nil {
+		return "", err
+	}
+	l.watch = level
+	return "ok", nil
+}
+
+// parseServers reads a list such as "2,3" or "S2,S3".
+func parseServers(list string, addresses map[int]netip.AddrPort) ([]int, error) {
 	var ids []int
-	for _, word := range strings.Split(text, ",") {
+	for _, word := range strings.Split(list, ",") {
 		id, err := strconv.Atoi(strings.TrimPrefix(word, "S"))
 		if err != nil {
 			return nil, fmt.Errorf("%.40q is not the number of a server; type 2, or 2,3", word)
@@ -1776,240 +1666,168 @@ func parseServers(text string, addresses map[int]netip.AddrPort) ([]int, error) 
 			return nil, fmt.Errorf("there is no server %d", id)
 		}
 		if slices.Contains(ids, id) {
-			return nil, fmt.Errorf("server %d is there twice", id)
+			return nil, fmt.Errorf("server %d is listed twice", id)
 		}
 		ids = append(ids, id)
 	}
 	return ids, nil
 }
 
-// ---- 11. The console ----------------------------------------------------------------------------
-//
-// The console is a client like any other. A command for the data goes to the leader, and an
-// experiment goes to the servers that it concerns.
-
-const help = `set KEY VALUE    write; VALUE is the rest of the line
-get KEY          read
-del KEY          delete
-incr KEY [N]     add N, or 1
-look             show all servers side by side; go run . live repeats it
-peek KEY         read a server's own table, which may be old
-timeout          let the election timeout elapse now; try @2 timeout
-freeze           stop the clock
-thaw             let it run again
-tick [N]         let N ticks pass, or 1, while the clock stands still
-cut 2,3          cut all wires of servers 2 and 3
-heal             mend all wires
-watch LEVEL      narrate nothing (0), events (1), or messages, too (2)
-kill 2,3         kill the processes of servers 2 and 3, as kill -9 does
-start 2,3        start them again, with the flags of this terminal
-quit, exit       leave, and end the servers of this terminal
-@2 COMMAND       give a command to server 2 alone`
-
-// console is where a person types commands, and reads the answers.
-type console struct {
-	options   options
-	processes map[int]*process // the servers that were started here (chapter 12)
-
-	name       string // of this client; it is random, so that nobody else has it
-	serial     int64  // of the last request
-	nextServer int    // the position in options.ids() of the server that askLeader asks next
-	failed     bool   // a command had an error, so the exit code will be 1
+// A view is what a server shows of itself.
+type view struct {
+	Role        role
+	CurrentTerm int
+	VotedFor    int
+	CommitIndex int
+	TimeoutIn   int         // ticks
+	NextIndex   map[int]int // on leaders, for each follower
+	MatchIndex  map[int]int // on leaders, for each follower
+	Frozen      bool
+	CutOff      map[int]bool
+	LastIndex   int
+	Log         map[int]string // the last entries by index, each as its term and its command
 }
 
-// readLines reads commands from the standard input, until it ends or somebody quits.
-func (c *console) readLines() error {
-	input := bufio.NewScanner(os.Stdin)
-	input.Buffer(nil, 1<<30) // Otherwise, a line of more than 64 KB would end the console.
-	for input.Scan() {
-		if len(input.Text()) == maxTerminalLine && isTerminal(os.Stdin) {
-			c.report(oneAnswer("", errors.New("the terminal has cut this line; use a pipe for it")))
-			continue
-		}
-		line := strings.TrimSpace(input.Text())
-		if line == "quit" || line == "exit" {
-			return nil
-		}
-		if line != "" && !strings.HasPrefix(line, "#") {
-			c.report(c.dispatch(line))
+// look returns the server's view as JSON.
+func (l *lab) look(string) (string, error) {
+	s := l.host.server
+	v := view{
+		Role:        s.role,
+		CurrentTerm: s.currentTerm,
+		VotedFor:    s.votedFor,
+		CommitIndex: s.commitIndex,
+		TimeoutIn:   max(0, s.electionAt-s.now),
+		NextIndex:   map[int]int{},
+		MatchIndex:  map[int]int{},
+		Frozen:      l.frozen,
+		CutOff:      l.cutOff,
+		LastIndex:   s.lastLogIndex(),
+		Log:         map[int]string{},
+	}
+	if s.role == leader {
+		for peer, p := range s.followers {
+			v.NextIndex[peer] = p.nextIndex
+			v.MatchIndex[peer] = p.matchIndex
 		}
 	}
-	return input.Err()
-}
-
-// maxTerminalLine is how many bytes of a line a terminal of Linux passes on. It drops the rest.
-const maxTerminalLine = 4095
-
-// isTerminal reports whether lines from a file are typed. (It also says yes to the null device,
-// which has no lines.)
-func isTerminal(file *os.File) bool {
-	info, err := file.Stat()
-	return err == nil && info.Mode()&os.ModeCharDevice != 0
-}
-
-// report prints the answers to a line, and remembers whether one of them is an error.
-func (c *console) report(answers []answer) {
-	fmt.Println(summary(answers))
-	for _, a := range answers {
-		if a.failed {
-			c.failed = true
+	// The view has no more of the log than fits on a screen, so it fits into a datagram.
+	for index := max(1, v.LastIndex-screenHeight); index <= v.LastIndex; index++ {
+		e := s.log[index]
+		request, err := parseRequest(e.Command)
+		if err != nil {
+			return "", err
 		}
+		v.Log[index] = clip(fmt.Sprintf("%d %s", e.Term, request.Command), screenWidth)
 	}
+	text, err := json.Marshal(v)
+	return string(text), err
 }
 
-// answer is what a server has said, or the console itself.
-type answer struct {
-	id     int // of the server, or none
-	text   string
-	failed bool // The text is an error.
+// ---- 11. The client, the picture and the console ------------------------------------------------
+
+// A client sends requests to the servers. One goroutine may use it at a time.
+type client struct {
+	addresses map[int]netip.AddrPort
+	ids       []int         // all servers, in ascending order
+	patience  time.Duration // how long it tries to find the leader
+
+	name   string
+	serial int64 // of the latest request
+	guess  int   // ids[guess] is the server that may be the leader
 }
 
-func newAnswer(id int, result string, err error) answer {
-	if err != nil {
-		return answer{id: id, text: "error: " + err.Error(), failed: true}
-	}
-	return answer{id: id, text: result}
-}
-
-// oneAnswer is for commands that do not have an answer from each server.
-func oneAnswer(result string, err error) []answer {
-	return []answer{newAnswer(none, result, err)}
-}
-
-// summary is what people see of some answers. If all are the same, only one is shown.
-func summary(answers []answer) string {
-	allSame := true
-	var lines []string
-	for _, a := range answers {
-		if a.text != answers[0].text || a.failed != answers[0].failed {
-			allSame = false
-		}
-		lines = append(lines, fmt.Sprintf("S%d: %s", a.id, a.text))
-	}
-	if allSame {
-		return answers[0].text
-	}
-	return strings.Join(lines, "\n")
-}
-
-// dispatch gives a line to whom it is for, and returns the answers.
-func (c *console) dispatch(line string) []answer {
-	chosen, command, err := c.splitTarget(line)
-	if err != nil {
-		return oneAnswer("", err)
-	}
-	if err := checkLine(command); err != nil {
-		return oneAnswer("", err)
-	}
-	verb, argument := firstWord(command)
-	_, isExperiment := experiments[verb]
-	switch {
-	case verb == "help":
-		return oneAnswer(help, nil)
-	case verb == "look":
-		return c.look(chosen, command)
-	case verb == "tick":
-		return c.tick(chosen, argument)
-	case len(chosen) > 0:
-		return c.askServers(chosen, command)
-	case isExperiment:
-		return c.askServers(c.ownServers(), command)
-	case verb == "kill":
-		return c.changeServers(argument, c.kill)
-	case verb == "start":
-		return c.changeServers(argument, c.start)
-	default:
-		result, err := c.askLeader(command)
-		return oneAnswer(result, err)
-	}
-}
-
-// splitTarget takes a line such as @2,3 freeze apart. Without an @, it returns no servers.
-func (c *console) splitTarget(line string) ([]int, string, error) {
-	target, isChosen := strings.CutPrefix(line, "@")
-	if !isChosen {
-		return nil, line, nil
-	}
-	list, command := firstWord(target)
-	ids, err := parseServers(list, c.options.addresses)
-	return ids, command, err
-}
-
-// changeServers kills or starts servers, as in kill 2,3.
-func (c *console) changeServers(list string, change func(id int) error) []answer {
-	if len(c.processes) == 0 {
-		return oneAnswer("", errors.New("this works only where the whole cluster was started"))
-	}
-	ids, err := parseServers(list, c.options.addresses)
-	if err != nil {
-		return oneAnswer("", err)
-	}
-	c.settle()
-	var answers []answer
-	for _, id := range ids {
-		err := change(id)
-		answers = append(answers, newAnswer(id, "ok", err))
-	}
-	return answers
-}
-
-// These are the errors of ask if there is no reply.
-var (
-	errUnreachable = errors.New("no answer")
-	errSilent      = errors.New("no answer; a write may still happen")
+const (
+	answerTimeout = 800 * time.Millisecond
+	lookTimeout   = 200 * time.Millisecond // It is short, so that a stopped server delays no picture.
+	retryPause    = 20 * time.Millisecond
+	minPatience   = 4 * time.Second
+	settleLimit   = 500 * time.Millisecond
 )
 
-// askLeader asks one server after another until the leader answers, or the time is up. The serial
-// stays the same, so the command is carried out only once. A reply may name the leader, but after a
-// crash, that may be the dead one. So this simply asks all in turn.
-func (c *console) askLeader(line string) (string, error) {
-	request := c.newRequest(line)
-	if err := request.check(); err != nil {
-		return "", err
+func newClient(addresses map[int]netip.AddrPort, tickLength time.Duration) *client {
+	twoElections := 2 * maxElectionTimeout * tickLength
+	return &client{
+		addresses: addresses,
+		ids:       slices.Sorted(maps.Keys(addresses)),
+		patience:  max(minPatience, twoElections),
+		name:      fmt.Sprintf("c%x", rand.Uint64()),
 	}
-	ids := c.options.ids()
-	// In slow motion, an election can take longer than four seconds.
-	electionTime := 2 * maxElectionTimeout * c.options.tickLength
-	deadline := time.Now().Add(max(4*time.Second, electionTime))
-	var latest error
-	wasSilent := false
-	for time.Now().Before(deadline) {
-		result, err := c.ask(ids[c.nextServer], request, 800*time.Millisecond)
-		switch {
-		case errors.Is(err, errSilent):
-			wasSilent = true
-		case errors.Is(err, errUnreachable), errors.Is(err, errNotLeader):
-			// The next one may take it.
-		default:
-			return result, err // This is the leader's answer.
-		}
-		latest = err
-		c.nextServer = (c.nextServer + 1) % len(ids)
-		time.Sleep(20 * time.Millisecond) // An election needs some time.
-	}
-	if wasSilent { // That server may have the command in its log, whatever the others say.
-		return "", errSilent
-	}
-	return "", fmt.Errorf("nobody takes the command (%w); does a majority run, with this -n? "+
-		"if the clocks stand still, type @1 timeout", latest)
 }
 
-func (c *console) newRequest(command string) clientRequest {
+func (c *client) newRequest(command string) clientRequest {
 	c.serial++
 	return clientRequest{Client: c.name, Serial: c.serial, Command: command}
 }
 
-// ask gives a request to a server, and returns the result, or why there is none.
-func (c *console) ask(id int, request clientRequest, timeout time.Duration) (string, error) {
-	reply, err := exchange(c.options.addresses[id], request, timeout)
+var (
+	errUnreachable = errors.New("server unreachable") // The request has not arrived.
+	errNoAnswer    = errors.New("no answer; a write may still happen")
+)
+
+// askLeader asks one server after another, until the leader answers or the time is up. The serial
+// stays the same, so the command is carried out at most once. The client follows no redirects, since
+// after a crash they lead to the dead server.
+func (c *client) askLeader(command string) (string, error) {
+	request := c.newRequest(command)
+	if err := request.check(); err != nil {
+		return "", err
+	}
+	mayBeInLog := false
+	deadline := time.Now().Add(c.patience)
+	for time.Now().Before(deadline) {
+		result, err := ask(c.addresses[c.ids[c.guess]], request, answerTimeout)
+		switch {
+		case errors.Is(err, errNoAnswer):
+			mayBeInLog = true
+		case errors.Is(err, errNotLeader), errors.Is(err, errUnreachable):
+			// The next server may take it.
+		default:
+			return result, err
+		}
+		c.guess = (c.guess + 1) % len(c.ids)
+		time.Sleep(retryPause)
+	}
+	if mayBeInLog {
+		return "", errNoAnswer
+	}
+	return "", errors.New("no leader; start a majority with this -n, or if frozen, type @1 timeout")
+}
+
+// An answer is the outcome of a command at one server.
+type answer struct {
+	id     int
+	result string
+	err    error
+}
+
+// askEach asks these servers at the same time, and returns their answers in the same order.
+func (c *client) askEach(ids []int, command string, timeout time.Duration) []answer {
+	request := c.newRequest(command)
+	answers := make([]answer, len(ids))
+	var wg sync.WaitGroup
+	for i, id := range ids {
+		wg.Add(1)
+		go func() {
+			defer wg.Done()
+			result, err := ask(c.addresses[id], request, timeout)
+			answers[i] = answer{id: id, result: result, err: err}
+		}()
+	}
+	wg.Wait()
+	return answers
+}
+
+// ask sends a request once, and returns the result.
+func ask(address netip.AddrPort, request clientRequest, timeout time.Duration) (string, error) {
+	reply, err := roundTrip(address, request, timeout)
 	switch {
 	case errors.Is(err, os.ErrDeadlineExceeded):
-		return "", errSilent
+		return "", errNoAnswer
 	case errors.Is(err, syscall.ECONNREFUSED):
 		return "", errUnreachable
 	case err != nil:
 		return "", fmt.Errorf("%w: %w", errUnreachable, err)
-	case reply.NotLeader:
+	case reply.Error == errNotLeader.Error():
 		return "", errNotLeader
 	case reply.Error != "":
 		return "", errors.New(reply.Error)
@@ -2018,8 +1836,7 @@ func (c *console) ask(id int, request clientRequest, timeout time.Duration) (str
 	}
 }
 
-// exchange sends a request, and waits for the reply.
-func exchange(address netip.AddrPort, request clientRequest, timeout time.Duration) (clientReply, error) {
+func roundTrip(address netip.AddrPort, request clientRequest, timeout time.Duration) (clientReply, error) {
 	conn, err := net.DialUDP("udp", nil, net.UDPAddrFromAddrPort(address))
 	if err != nil {
 		return clientReply{}, err
@@ -2042,7 +1859,7 @@ func exchange(address netip.AddrPort, request clientRequest, timeout time.Durati
 		}
 		var d datagram
 		if err := json.Unmarshal(buffer[:size], &d); err != nil {
-			continue // It is not one of ours.
+			continue // Some other program has sent this.
 		}
 		reply := d.ClientReply
 		if reply != nil && reply.Client == request.Client && reply.Serial == request.Serial {
@@ -2051,395 +1868,542 @@ func exchange(address netip.AddrPort, request clientRequest, timeout time.Durati
 	}
 }
 
-// askAll gives a command to several servers at once. The answers have the order of the servers.
-func (c *console) askAll(ids []int, command string, timeout time.Duration) []answer {
-	request := c.newRequest(command)
-	answers := make([]answer, len(ids))
-	var wg sync.WaitGroup
-	for i, id := range ids {
-		wg.Add(1)
-		go func() {
-			defer wg.Done()
-			result, err := c.ask(id, request, timeout)
-			answers[i] = newAnswer(id, result, err)
-		}()
+// look returns the views of those servers that answer.
+func (c *client) look(ids []int) (map[int]view, error) {
+	views := map[int]view{}
+	for _, a := range c.askEach(ids, "look", lookTimeout) {
+		if a.err != nil {
+			continue // The picture shows that there is no answer.
+		}
+		var v view
+		if err := json.Unmarshal([]byte(a.result), &v); err != nil {
+			return nil, fmt.Errorf("the view of server %d is unreadable: %w", a.id, err)
+		}
+		views[a.id] = v
 	}
-	wg.Wait()
-	return answers
+	return views, nil
 }
 
-// askServers gives a command to some servers. It waits until all are quiet, before and afterwards.
-// So a command such as cut does not overtake the messages of the one before it.
-func (c *console) askServers(ids []int, command string) []answer {
-	c.settle()
-	answers := c.askAll(ids, command, time.Second)
-	c.settle()
-	return answers
-}
-
-// ownServers returns the running servers of this terminal, or all if it has none.
-func (c *console) ownServers() []int {
-	if c.options.id != none { // -id names a single server.
-		return []int{c.options.id}
-	}
-	running := c.running()
-	if len(running) > 0 { // This is the terminal of a cluster.
-		return running
-	}
-	return c.options.ids()
-}
-
-// settle waits until the servers have finished what a command has set off. It looks until three
-// looks in a row show nothing new, but for about half a second at most. One is not enough, since a
-// message may still be under way. (A server whose disk hangs does not answer, and that looks quiet,
-// too.)
-func (c *console) settle() {
-	deadline := time.Now().Add(500 * time.Millisecond)
-	var before []answer
+// settle waits until the servers have nothing more to say to each other, or the time is up. It
+// takes several equal views in a row to be sure, since not every message changes a view.
+func (c *client) settle() {
+	const equalViews = 3
+	deadline := time.Now().Add(settleLimit)
+	var previous []answer
 	unchanged := 0
-	for unchanged < 3 && time.Now().Before(deadline) {
-		latest := c.askAll(c.options.ids(), "look", lookTime)
-		if slices.Equal(latest, before) {
+	for unchanged < equalViews && time.Now().Before(deadline) {
+		current := c.askEach(c.ids, "look", lookTimeout)
+		if slices.EqualFunc(current, previous, isSameAnswer) {
 			unchanged++
 		} else {
 			unchanged = 0
 		}
-		before = latest
+		previous = current
 	}
 }
 
-// tick lets a number of ticks pass, one after the other. So the messages of one tick arrive before
-// the next one.
-func (c *console) tick(chosen []int, argument string) []answer {
-	ids := chosen
-	if len(ids) == 0 {
-		ids = c.ownServers()
-	}
-	number := 1
-	if argument != "" {
-		given, err := strconv.Atoi(argument)
-		if err != nil || given < 1 || given > 1000 {
-			return oneAnswer("", errors.New("tick needs a number from 1 to 1000, or no argument"))
-		}
-		number = given
-	}
-	answers := make([]answer, len(ids))
-	for range number {
-		for i, latest := range c.askServers(ids, "tick") {
-			if !answers[i].failed { // If a tick fails, that stays the answer.
-				answers[i] = latest
-			}
-		}
-	}
-	return answers
+func isSameAnswer(a, b answer) bool {
+	return a.String() == b.String()
 }
 
-// look shows the chosen servers, or all, even those that do not run.
-func (c *console) look(chosen []int, line string) []answer {
-	ids := chosen
-	if len(ids) == 0 {
-		ids = c.options.ids()
+// String returns the answer as a person sees it.
+func (a answer) String() string {
+	if a.err != nil {
+		return "error: " + a.err.Error()
 	}
-	c.settle()
-	answers := c.askAll(ids, line, lookTime)
-	for _, a := range answers {
-		if !a.failed {
-			return oneAnswer(draw(answers), nil)
-		}
-	}
-	return answers
+	return a.result
 }
 
-const lookTime = 200 * time.Millisecond // With this, live is still fluent if a server hangs.
+// The picture is the first box of Figure 2, with a column for each server.
 
-// live draws the picture again and again, always in the same place.
-func (c *console) live() {
-	// These codes are commands for the terminal.
-	const home = "\x1b[H"       // go to the first line
-	const clearLine = "\x1b[K"  // clear the rest of this line
-	const clearBelow = "\x1b[J" // clear all lines below
-	for range time.Tick(200 * time.Millisecond) {
-		text := draw(c.askAll(c.options.ids(), "look", lookTime)) + "\n"
-		lines := strings.ReplaceAll(text, "\n", clearLine+"\n")
-		fmt.Print(home + lines + clearBelow)
-	}
+// Pictures and narration fit into a terminal of 80 by 24.
+const (
+	screenWidth  = 79
+	screenHeight = 23
+	labelWidth   = 14
+	maxCellWidth = 20
+)
+
+// A row is one line of the picture.
+type row struct {
+	label string
+	cells map[int]string // by server
 }
 
-// The rest of this chapter draws the picture.
-
-// view is what a server shows of itself.
-type view struct {
-	Process int // so that start knows whether its own process answers
-
-	Role        role
-	CurrentTerm int
-	VotedFor    int
-	CommitIndex int
-	TimeoutIn   int         // the ticks until the election timeout elapses
-	NextIndex   map[int]int // on leaders, for each follower
-	MatchIndex  map[int]int
-	Frozen      bool
-	Cut         []int
-	LastIndex   int
-	Log         map[int]string // the last entries, by index, as in "1 set x 1"
+func newRow(label string) row {
+	return row{label: label, cells: map[int]string{}}
 }
 
-func newView(h *host) view {
-	s := h.server
-	v := view{
-		Process:     os.Getpid(),
-		Role:        s.role,
-		CurrentTerm: s.currentTerm,
-		VotedFor:    s.votedFor,
-		CommitIndex: s.commitIndex,
-		TimeoutIn:   max(0, s.electionAt-s.now),
-		Frozen:      h.frozen,
-		Cut:         slices.Sorted(maps.Keys(h.cut)),
-		LastIndex:   s.lastLogIndex(),
-		Log:         map[int]string{},
-	}
-	if s.role == leader {
-		v.NextIndex = s.nextIndex
-		v.MatchIndex = s.matchIndex
-	}
-	for index := max(1, s.lastLogIndex()-maxLines+1); index <= s.lastLogIndex(); index++ {
-		e := s.log[index]
-		text := fmt.Sprintf("%d %s", e.Term, e.Request.Command)
-		v.Log[index] = clip(text, maxWidth) // Whole commands may not fit into a datagram.
-	}
-	return v
-}
-
-// readView reads what a server has answered to look.
-func readView(a answer) (view, error) {
-	var v view
-	err := json.Unmarshal([]byte(a.text), &v)
-	return v, err
-}
-
-// draw puts what servers have answered to look side by side, like the first box of Figure 2.
-func draw(answers []answer) string {
-	p := picture{texts: map[cell]string{}}
-	labels := []string{"", "role", "currentTerm", "votedFor", "commitIndex", "timeout in"}
-	for _, a := range answers {
-		p.ids = append(p.ids, a.id)
-		name := fmt.Sprintf("S%d", a.id)
-		labels = append(labels, name+" nextIndex", name+" matchIndex")
-	}
-	labels = append(labels, "clock", "cut")
-	for _, a := range answers { // Now p has all columns, which decides how wide they are.
-		p.addServer(a)
-	}
-
+// draw returns the picture of these servers. One that has no view keeps its column.
+func draw(ids []int, views map[int]view) string {
+	cellWidth := min(maxCellWidth, (screenWidth-labelWidth)/len(ids)-1)
 	var lines []string
-	for _, label := range labels {
-		if p.hasRow(label) {
-			lines = append(lines, p.row(label))
+	for _, r := range slices.Concat(stateRows(ids, views), leaderRows(ids, views), labRows(views)) {
+		if len(r.cells) > 0 {
+			lines = append(lines, r.format(ids, cellWidth))
 		}
 	}
-	lines = append(lines, fmt.Sprintf("%-*s%s", labelWidth, "log", "[committed] (not yet)"))
-	room := maxLines - len(lines)
-	first := max(1, p.lastIndex-room+1)
-	for index := first; index <= p.lastIndex; index++ {
-		lines = append(lines, p.row(strconv.Itoa(index)))
+	lines = append(lines, fmt.Sprintf("%-*s[committed] (not yet)", labelWidth, "log"))
+
+	lastIndex := 0
+	for _, v := range views {
+		lastIndex = max(lastIndex, v.LastIndex)
+	}
+	room := screenHeight - len(lines)
+	for index := max(1, lastIndex-room+1); index <= lastIndex; index++ {
+		lines = append(lines, logRow(index, views, cellWidth).format(ids, cellWidth))
 	}
 	return strings.Join(lines, "\n")
 }
 
-// picture is a table with a column for each server.
-type picture struct {
-	ids       []int // the servers, from left to right
-	texts     map[cell]string
-	lastIndex int // of the longest log
+func stateRows(ids []int, views map[int]view) []row {
+	name := newRow("")
+	role := newRow("role")
+	currentTerm := newRow("currentTerm")
+	votedFor := newRow("votedFor")
+	commitIndex := newRow("commitIndex")
+	timeoutIn := newRow("timeout in")
+	for _, id := range ids {
+		name.cells[id] = serverName(id)
+		v, ok := views[id]
+		if !ok {
+			role.cells[id] = "no answer"
+			continue
+		}
+		role.cells[id] = string(v.Role)
+		currentTerm.cells[id] = strconv.Itoa(v.CurrentTerm)
+		if v.VotedFor != none {
+			votedFor.cells[id] = serverName(v.VotedFor)
+		}
+		commitIndex.cells[id] = strconv.Itoa(v.CommitIndex)
+		if v.Role != leader {
+			timeoutIn.cells[id] = strconv.Itoa(v.TimeoutIn)
+		}
+	}
+	return []row{name, role, currentTerm, votedFor, commitIndex, timeoutIn}
 }
 
-// cell is a place in a picture. The log has a row for each index.
-type cell struct {
-	label string
-	id    int
+// leaderRows puts what a leader knows about a follower into that follower's column.
+func leaderRows(ids []int, views map[int]view) []row {
+	var rows []row
+	for _, id := range ids {
+		nextIndex := newRow(serverName(id) + " nextIndex")
+		for peer, index := range views[id].NextIndex {
+			nextIndex.cells[peer] = strconv.Itoa(index)
+		}
+		matchIndex := newRow(serverName(id) + " matchIndex")
+		for peer, index := range views[id].MatchIndex {
+			matchIndex.cells[peer] = strconv.Itoa(index)
+		}
+		rows = append(rows, nextIndex, matchIndex)
+	}
+	return rows
 }
 
-// addServer fills in what a server has answered.
-func (p *picture) addServer(a answer) {
-	name := fmt.Sprintf("S%d", a.id)
-	p.texts[cell{"", a.id}] = name
-	if a.failed {
-		p.texts[cell{"role", a.id}] = "no answer"
-		return
+func labRows(views map[int]view) []row {
+	clock := newRow("clock")
+	cut := newRow("cut")
+	for id, v := range views {
+		if v.Frozen {
+			clock.cells[id] = "frozen"
+		}
+		if len(v.CutOff) > 0 {
+			cut.cells[id] = serverNames(v.CutOff)
+		}
 	}
-	v, err := readView(a)
-	if err != nil {
-		p.texts[cell{"role", a.id}] = "unreadable"
-		return
-	}
-	p.texts[cell{"role", a.id}] = string(v.Role)
-	p.texts[cell{"currentTerm", a.id}] = strconv.Itoa(v.CurrentTerm)
-	if v.VotedFor != none {
-		p.texts[cell{"votedFor", a.id}] = fmt.Sprintf("S%d", v.VotedFor)
-	}
-	p.texts[cell{"commitIndex", a.id}] = strconv.Itoa(v.CommitIndex)
-	if v.Role != leader {
-		p.texts[cell{"timeout in", a.id}] = strconv.Itoa(v.TimeoutIn)
-	}
-	// What a leader knows of a follower stands in the follower's column.
-	for peer, index := range v.NextIndex {
-		p.texts[cell{name + " nextIndex", peer}] = strconv.Itoa(index)
-	}
-	for peer, index := range v.MatchIndex {
-		p.texts[cell{name + " matchIndex", peer}] = strconv.Itoa(index)
-	}
-	if v.Frozen {
-		p.texts[cell{"clock", a.id}] = "frozen"
-	}
-	if len(v.Cut) > 0 {
-		p.texts[cell{"cut", a.id}] = serverNames(v.Cut)
-	}
-	for index, text := range v.Log {
-		text = clip(text, p.columnWidth()-3) // for two brackets and a space
+	return []row{clock, cut}
+}
+
+func logRow(index int, views map[int]view, cellWidth int) row {
+	r := newRow(strconv.Itoa(index))
+	for id, v := range views {
+		text, ok := v.Log[index]
+		if !ok {
+			continue
+		}
+		text = clip(text, cellWidth-len("[]"))
 		if index <= v.CommitIndex {
-			text = "[" + text + "]"
+			r.cells[id] = "[" + text + "]"
 		} else {
-			text = "(" + text + ")"
-		}
-		p.texts[cell{strconv.Itoa(index), a.id}] = text
-	}
-	p.lastIndex = max(p.lastIndex, v.LastIndex)
-}
-
-const labelWidth = 14
-
-// columnWidth includes the space after a column.
-func (p *picture) columnWidth() int {
-	return min(21, (maxWidth-labelWidth)/len(p.ids))
-}
-
-// hasRow reports whether a row has a text for one of the servers.
-func (p *picture) hasRow(label string) bool {
-	for _, id := range p.ids {
-		if _, ok := p.texts[cell{label, id}]; ok {
-			return true
+			r.cells[id] = "(" + text + ")"
 		}
 	}
-	return false
+	return r
 }
 
-func (p *picture) row(label string) string {
-	width := p.columnWidth()
-	line := fmt.Sprintf("%-*s", labelWidth, label) // It is padded with spaces up to this width.
-	for _, id := range p.ids {
-		line += fmt.Sprintf("%-*s", width, clip(p.texts[cell{label, id}], width-1))
+func (r row) format(ids []int, cellWidth int) string {
+	line := fmt.Sprintf("%-*s", labelWidth, r.label)
+	for _, id := range ids {
+		line += fmt.Sprintf("%-*s ", cellWidth, clip(r.cells[id], cellWidth))
 	}
 	return strings.TrimRight(line, " ")
 }
 
+// clip shortens a text to a width of at least 2, and marks the cut with two dots.
+func clip(text string, width int) string {
+	runes := []rune(text)
+	if len(runes) <= width {
+		return text
+	}
+	return string(runes[:width-2]) + ".."
+}
+
+// live draws the picture again and again, in the same place.
+func live(c *client) error {
+	const (
+		cursorHome = "\x1b[H"
+		clearLine  = "\x1b[K"
+		clearBelow = "\x1b[J"
+	)
+	frames := time.Tick(200 * time.Millisecond)
+	for {
+		views, err := c.look(c.ids)
+		if err != nil {
+			return err
+		}
+		picture := strings.ReplaceAll(draw(c.ids, views)+"\n", "\n", clearLine+"\n")
+		fmt.Print(cursorHome + picture + clearBelow)
+		<-frames
+	}
+}
+
+// The console turns the lines that a person types into requests.
+
+const help = `set KEY VALUE    write; VALUE is the rest of the line
+get KEY          read
+del KEY          delete
+incr KEY [N]     add N, or 1
+look             show all servers side by side; go run . live repeats it
+peek KEY         read a server's own table, which may be behind
+timeout          let the election timeout elapse now; try @2 timeout
+freeze           stop the clock
+thaw             let it run again
+tick [N]         let N ticks pass, or 1, even if the clock stands still
+cut 2,3          cut all wires of servers 2 and 3
+heal             repair all wires
+watch LEVEL      narrate nothing (0), events (1), or messages, too (2)
+kill 2,3         kill the processes of servers 2 and 3, as kill -9 does
+start 2,3        start them again, with the flags of this terminal
+quit, exit       leave, and end the servers of this terminal
+@2 COMMAND       give a command to server 2 alone`
+
+// A console prints one answer to each line. An error is an answer, too, so it goes to the standard
+// output, where a script finds it in order.
+type console struct {
+	client  *client
+	id      int      // the one server that this terminal is for, or none
+	cluster *cluster // the processes that this terminal has started (chapter 12), or nil
+}
+
+// errReported stands for an error that has been printed already.
+var errReported = errors.New("see above")
+
+// readLines carries out commands until the input ends or a person quits.
+func (c *console) readLines(input *os.File) error {
+	var outcome error
+	reader := bufio.NewReader(input)
+	for {
+		line, err := reader.ReadString('\n')
+		if errors.Is(err, io.EOF) && line == "" {
+			return outcome
+		}
+		if err != nil && !errors.Is(err, io.EOF) {
+			return err
+		}
+		if isCutByTerminal(line, input) {
+			fmt.Println("error: the terminal has cut this line; use a pipe for it")
+			outcome = errReported
+			continue
+		}
+		line = strings.TrimSpace(line)
+		if line == "quit" || line == "exit" {
+			return outcome
+		}
+		if line == "" || strings.HasPrefix(line, "#") {
+			continue
+		}
+		if err := c.do(line); err != nil {
+			outcome = err
+		}
+	}
+}
+
+// isCutByTerminal reports whether a line is as long as a Linux terminal allows. The terminal drops
+// the rest without a word, and half a value must not be stored.
+func isCutByTerminal(line string, input *os.File) bool {
+	const terminalLimit = 4096
+	if len(line) != terminalLimit {
+		return false
+	}
+	info, err := input.Stat()
+	return err == nil && info.Mode()&os.ModeCharDevice != 0
+}
+
+// do carries out a line, and prints the outcome. It returns nil or errReported.
+func (c *console) do(line string) error {
+	answers, err := c.execute(line)
+	if err != nil {
+		fmt.Println("error:", err)
+		return errReported
+	}
+	fmt.Println(summary(answers))
+	for _, a := range answers {
+		if a.err != nil {
+			return errReported
+		}
+	}
+	return nil
+}
+
+// summary returns one line for each server, or a single line if they all say the same.
+func summary(answers []answer) string {
+	var lines []string
+	allSame := true
+	for _, a := range answers {
+		lines = append(lines, fmt.Sprintf("S%d: %s", a.id, a))
+		if !isSameAnswer(a, answers[0]) {
+			allSame = false
+		}
+	}
+	if allSame {
+		return answers[0].String()
+	}
+	return strings.Join(lines, "\n")
+}
+
+// execute carries out a line, and returns at least one answer or an error.
+func (c *console) execute(line string) ([]answer, error) {
+	if strings.Contains(line, "\x1b") {
+		return nil, errors.New("arrow keys do not work here; for line editing, use rlwrap go run .")
+	}
+	targets, command, err := c.splitTargets(line)
+	if err != nil {
+		return nil, err
+	}
+	if err := checkText(command); err != nil {
+		return nil, err
+	}
+	verb, argument := firstWord(command)
+	switch verb {
+	case "help":
+		return []answer{{result: help}}, nil
+	case "look":
+		return c.look(targets, argument)
+	case "tick":
+		return c.tick(targets, argument)
+	case "kill":
+		return c.changeProcesses(targets, argument, (*cluster).kill)
+	case "start":
+		return c.changeProcesses(targets, argument, (*cluster).start)
+	}
+	if len(targets) > 0 || isControl(command) {
+		return c.askServers(targets, command), nil
+	}
+	result, err := c.client.askLeader(command)
+	if err != nil {
+		return nil, err
+	}
+	return []answer{{result: result}}, nil
+}
+
+// splitTargets takes a line such as "@2,3 freeze" apart. A line without @ has no targets.
+func (c *console) splitTargets(line string) (targets []int, command string, err error) {
+	rest, ok := strings.CutPrefix(line, "@")
+	if !ok {
+		return nil, line, nil
+	}
+	list, command := firstWord(rest)
+	targets, err = parseServers(list, c.client.addresses)
+	return targets, command, err
+}
+
+// askServers gives a command to the targets, or else to the servers of this terminal. It lets them
+// settle before and after, so that a command such as cut never overtakes a message.
+func (c *console) askServers(targets []int, command string) []answer {
+	if len(targets) == 0 {
+		targets = c.ownServers()
+	}
+	c.client.settle()
+	answers := c.client.askEach(targets, command, answerTimeout)
+	c.client.settle()
+	return answers
+}
+
+// ownServers returns the servers that run in this terminal, or all servers if none does.
+func (c *console) ownServers() []int {
+	if c.id != none {
+		return []int{c.id}
+	}
+	if c.cluster != nil {
+		if running := c.cluster.running(); len(running) > 0 {
+			return running
+		}
+	}
+	return c.client.ids
+}
+
+// look draws the targets, or else all servers.
+func (c *console) look(targets []int, argument string) ([]answer, error) {
+	if argument != "" {
+		return nil, errors.New("look takes no argument")
+	}
+	if len(targets) == 0 {
+		targets = c.client.ids
+	}
+	c.client.settle()
+	views, err := c.client.look(targets)
+	if err != nil {
+		return nil, err
+	}
+	if len(views) == 0 {
+		return nil, errors.New("no answer; are the servers running, with this -n?")
+	}
+	return []answer{{result: draw(targets, views)}}, nil
+}
+
+// tick lets ticks pass one by one, so that the messages of one tick arrive before the next.
+func (c *console) tick(targets []int, argument string) ([]answer, error) {
+	const maxTicks = 1000
+	if argument == "" {
+		argument = "1"
+	}
+	count, err := strconv.Atoi(argument)
+	if err != nil || count < 1 || count > maxTicks {
+		return nil, fmt.Errorf("tick needs a number from 1 to %d, or no argument", maxTicks)
+	}
+	if len(targets) == 0 {
+		targets = c.ownServers()
+	}
+	answers := make([]answer, len(targets))
+	for range count {
+		for i, a := range c.askServers(targets, "tick") {
+			if answers[i].err == nil { // A server's first error stays its answer.
+				answers[i] = a
+			}
+		}
+	}
+	return answers, nil
+}
+
+// changeProcesses kills or starts the servers in a list.
+func (c *console) changeProcesses(targets []int, list string, change func(*cluster, int) error) ([]answer, error) {
+	if c.cluster == nil {
+		return nil, errors.New("this works only in the terminal that has started the cluster")
+	}
+	if len(targets) > 0 {
+		return nil, errors.New("this takes no @; name the servers after it")
+	}
+	ids, err := parseServers(list, c.client.addresses)
+	if err != nil {
+		return nil, err
+	}
+	c.client.settle()
+	var answers []answer
+	for _, id := range ids {
+		if err := change(c.cluster, id); err != nil {
+			answers = append(answers, answer{id: id, err: err})
+		} else {
+			answers = append(answers, answer{id: id, result: "ok"})
+		}
+	}
+	return answers, nil
+}
+
 // ---- 12. Main -----------------------------------------------------------------------------------
-//
-// A cluster is a console, and a process for each server. So a crash is a real crash. The servers
-// end when their standard input ends, so they do not outlive the console.
-
-const usage = `go run . [FLAGS]            start a cluster and a console; type help there
-go run . [FLAGS] COMMAND    give one command to the running cluster, such as get x
-go run . [FLAGS] live       draw its servers, again and again
-
-`
-
-type options struct {
-	id         int // the only server that this terminal is for, or none
-	addresses  map[int]netip.AddrPort
-	dir        string
-	tickLength time.Duration
-	freeze     bool
-	watch      int
-	live       bool   // draw a cluster that runs already
-	command    string // for a cluster that runs already, or empty
-}
-
-// ids returns all servers, in ascending order.
-func (o options) ids() []int {
-	return slices.Sorted(maps.Keys(o.addresses))
-}
 
 func main() {
+	log.SetFlags(0)
 	o, err := parseOptions(os.Args[1:])
 	if errors.Is(err, flag.ErrHelp) {
 		return
 	}
 	if err != nil {
-		fmt.Fprintln(os.Stderr, "error:", err)
+		log.Println("error:", err)
 		os.Exit(2)
 	}
-	c := &console{
-		options:   o,
-		processes: map[int]*process{},
-		name:      fmt.Sprintf("c%x", rand.Uint64()),
-	}
-	err = run(c)
-	if errors.Is(err, errNotStarted) {
-		os.Exit(1) // That server has said why.
-	}
-	if err != nil {
-		fmt.Fprintln(os.Stderr, "error:", err)
-		os.Exit(1)
-	}
-	if c.failed {
+	if err := run(o); err != nil {
+		if !errors.Is(err, errReported) {
+			log.Println("error:", err)
+		}
 		os.Exit(1)
 	}
 }
 
-func run(c *console) error {
+func run(o options) error {
+	c := &console{client: newClient(o.addresses, o.tickLength), id: o.id}
 	switch {
-	case c.options.live:
-		c.live()
-		return nil
-	case c.options.command != "":
-		c.report(c.dispatch(c.options.command))
-		return nil
-	case c.options.id != none:
-		return runServer(c)
+	case o.live:
+		return live(c.client)
+	case o.command != "":
+		return c.do(o.command)
+	case o.id != none:
+		return runServer(o, c)
 	default:
-		return runCluster(c)
+		return runCluster(o, c)
 	}
 }
 
-// runServer runs a server in this process, and reads commands.
-func runServer(c *console) error {
-	// The goroutines of a server mostly wait for each other. With more than one processor, it was
-	// up to a quarter slower.
+// runServer runs one server in this process, until it fails or its console ends. A server has no
+// orderly shutdown, and needs none: the process just ends, as it would in a crash.
+func runServer(o options, c *console) error {
+	// A server's goroutines take turns. On one processor, they need not wake each other's threads.
 	runtime.GOMAXPROCS(1)
-	// Collecting garbage less often takes more memory. With many clients, it made a server about a
-	// tenth faster.
-	debug.SetGCPercent(400)
 
-	h, err := newHost(c.options)
+	// The port comes first. If the same server is running already, its file must not be touched.
+	sock, err := listen(o.id, o.addresses)
 	if err != nil {
 		return err
 	}
-	h.setWatch(c.options.watch)
-	if h.disk.unfinished > 0 {
-		fmt.Fprintf(os.Stderr, "the file of S%d had an unfinished last line, and %d bytes were cut off\n",
-			h.server.id, h.disk.unfinished)
+	h, err := openHost(o, sock)
+	if err != nil {
+		return err
 	}
-	fmt.Fprintf(os.Stderr, "S%d is process %d at %v; entries in %s: %d\n",
-		h.server.id, os.Getpid(), c.options.addresses[h.server.id], c.options.dir, h.server.lastLogIndex())
+	log.Printf("S%d is process %d at %v; entries in %s: %d",
+		o.id, os.Getpid(), o.addresses[o.id], o.dir, h.server.lastLogIndex())
 
-	ended := make(chan error, 3) // There is room for all, so nobody has to wait.
-	go h.sendTicks(c.options.tickLength)
-	go func() { ended <- h.readDatagrams() }()
-	go func() { ended <- h.run() }()
-	// The server ends when its input ends: if a person quits, or if the console of its cluster
-	// ends. With the null device as input, as services have it, it runs on (but not on Windows).
-	if !isNullDevice(os.Stdin) {
-		go func() { ended <- c.readLines() }()
+	l := newLab(h, o.freeze, o.watch)
+	packets := make(chan packet, maxWaitingPackets)
+	ended := make(chan error)
+	go func() { ended <- sock.read(packets) }()
+	go func() { ended <- loop(l, startClock(o.tickLength), packets) }()
+	if !isNullDevice(os.Stdin) { // A service has no input, and must not end for that reason.
+		go func() { ended <- c.readLines(os.Stdin) }()
 	}
 	if err := <-ended; err != nil {
-		return fmt.Errorf("S%d stops: %w", h.server.id, err)
+		return fmt.Errorf("S%d stops: %w", o.id, err)
 	}
 	return nil
 }
 
+// maxWaitingPackets is about the most that one step takes. More wait in the socket's buffer.
+const maxWaitingPackets = 1024
+
+// openHost returns a host with the state from its file. The file stays open until the process ends.
+func openHost(o options, n network) (*host, error) {
+	var members []string
+	var peers []int
+	for _, id := range slices.Sorted(maps.Keys(o.addresses)) {
+		members = append(members, strconv.Itoa(id))
+		if id != o.id {
+			peers = append(peers, id)
+		}
+	}
+	if err := makeDir(o.dir); err != nil {
+		return nil, err
+	}
+	name := filepath.Join(o.dir, fmt.Sprintf("server-%d.log", o.id))
+	header := fmt.Sprintf("raft.go 3 server %d of %s", o.id, strings.Join(members, ","))
+	file, saved, err := openLog(name, header)
+	if err != nil {
+		return nil, err
+	}
+	random := rand.New(rand.NewPCG(rand.Uint64(), rand.Uint64()))
+	return newHost(newServer(o.id, peers, saved, random), newDisk(file, saved), n, o.addresses), nil
+}
+
 func isNullDevice(file *os.File) bool {
 	if runtime.GOOS == "windows" {
-		return false // There, os.SameFile takes each console and pipe for the null device.
+		return false // There, os.SameFile takes every console and pipe for the null device.
 	}
 	info, err := file.Stat()
 	if err != nil {
@@ -2452,90 +2416,94 @@ func isNullDevice(file *os.File) bool {
 	return os.SameFile(info, null)
 }
 
-func runCluster(c *console) error {
-	defer c.killAll()
-	for _, id := range c.options.ids() {
-		if err := c.start(id); err != nil {
+// runCluster starts all servers, and runs the console.
+func runCluster(o options, c *console) error {
+	c.cluster = &cluster{flags: o.args, processes: map[int]*process{}}
+	defer c.cluster.killAll()
+	for _, id := range c.client.ids {
+		if err := c.cluster.start(id); err != nil {
 			return err
 		}
 	}
-	fmt.Fprintln(os.Stderr, "help lists the commands")
-	return c.readLines()
+	log.Print("help lists the commands")
+	return c.readLines(os.Stdin)
 }
 
-// process is a server that was started here.
+// A cluster runs each server as a process of its own, so that a crash is a real crash.
+type cluster struct {
+	flags     []string // for all servers
+	processes map[int]*process
+}
+
 type process struct {
-	cmd   *exec.Cmd
-	err   error         // why the server has ended
-	ended chan struct{} // It is closed when the server has ended.
+	cmd    *exec.Cmd
+	killed atomic.Bool   // by this console
+	ended  chan struct{} // closed when the process has ended
 }
 
-// errNotStarted means that a server has ended at once. It has said why.
-var errNotStarted = errors.New("it does not start; see above")
-
-// start starts the process of a server, and returns when the server answers.
-func (c *console) start(id int) error {
+// start starts a server, and returns when it is ready.
+func (c *cluster) start(id int) error {
 	if slices.Contains(c.running(), id) {
-		return fmt.Errorf("server %d runs already", id)
+		return fmt.Errorf("server %d is running already", id)
 	}
 	program, err := os.Executable()
 	if err != nil {
 		return err
 	}
-	// Its other flags are those of this terminal.
-	args := append([]string{"-id", strconv.Itoa(id)}, os.Args[1:]...)
+	args := append([]string{"-id", strconv.Itoa(id)}, c.flags...)
 	cmd := exec.Command(program, args...)
-	cmd.Stdout = os.Stdout
 	cmd.Stderr = os.Stderr
-	// Nobody writes to the server's input. cmd keeps it open until this console ends, and then the
-	// server ends, too.
-	if _, err := cmd.StdinPipe(); err != nil {
+	// This pipe stays open as long as the console lives. However the console ends, the server then
+	// sees the end of its input, and ends, too.
+	input, err := cmd.StdinPipe()
+	if err != nil {
+		return err
+	}
+	output, err := cmd.StdoutPipe()
+	if err != nil {
 		return err
 	}
 	if err := cmd.Start(); err != nil {
 		return err
 	}
+
 	p := &process{cmd: cmd, ended: make(chan struct{})}
 	c.processes[id] = p
-	go func() {
-		p.err = cmd.Wait()
-		close(p.ended)
-	}()
-	deadline := time.After(30 * time.Second) // It takes some time to read millions of entries.
-	for !c.isReady(id) {
-		select {
-		case <-p.ended:
-			wasKilled := cmd.ProcessState.ExitCode() < 0 // Then it could not say why.
-			if wasKilled {
-				return fmt.Errorf("server %d has ended: %w", id, p.err)
-			}
-			return errNotStarted
-		case <-deadline:
-			return fmt.Errorf("server %d runs, but does not answer", id)
-		case <-time.After(5 * time.Millisecond):
-		}
+	go p.wait(id)
+	if err := ping(input, output); err != nil {
+		<-p.ended
+		return fmt.Errorf("server %d has not started; %w", id, errReported)
 	}
 	return nil
 }
 
-// isReady reports whether a server answers. If another program has its port, that one may answer,
-// so this also compares the process.
-func (c *console) isReady(id int) bool {
-	latest := c.askAll([]int{id}, "look", lookTime)[0]
-	if latest.failed {
-		return false
+// ping waits for the console of a server, which answers only once the server has its port and has
+// read its file. An error means that the process has ended.
+func ping(input io.Writer, output io.Reader) error {
+	if _, err := fmt.Fprintln(input, "help"); err != nil {
+		return err
 	}
-	v, err := readView(latest)
-	return err == nil && v.Process == c.processes[id].cmd.Process.Pid
+	_, err := bufio.NewReader(output).ReadString('\n')
+	return err
 }
 
-// running returns the servers whose processes have not ended.
-func (c *console) running() []int {
+// wait waits for the end of the process. A server that stops says why, but one that a signal ends
+// cannot, so this reports it.
+func (p *process) wait(id int) {
+	defer close(p.ended)
+	err := p.cmd.Wait()
+	gotSignal := p.cmd.ProcessState.ExitCode() < 0
+	if gotSignal && !p.killed.Load() {
+		log.Printf("S%d has ended: %v", id, err)
+	}
+}
+
+// running returns the servers whose processes have not ended, in ascending order.
+func (c *cluster) running() []int {
 	var ids []int
 	for id, p := range c.processes {
 		select {
 		case <-p.ended:
-			// It does not run any more.
 		default:
 			ids = append(ids, id)
 		}
@@ -2544,23 +2512,13 @@ func (c *console) running() []int {
 	return ids
 }
 
-func (c *console) kill(id int) error {
+// kill ends a server as kill -9 does, and returns when it is gone.
+func (c *cluster) kill(id int) error {
 	if !slices.Contains(c.running(), id) {
-		return fmt.Errorf("server %d does not run", id)
+		return fmt.Errorf("server %d is not running", id)
 	}
-	return c.processes[id].kill()
-}
-
-func (c *console) killAll() {
-	for _, p := range c.processes {
-		if err := p.kill(); err != nil {
-			fmt.Fprintln(os.Stderr, "error:", err)
-		}
-	}
-}
-
-// kill ends a process, unless it has ended, and waits for that.
-func (p *process) kill() error {
+	p := c.processes[id]
+	p.killed.Store(true)
 	err := p.cmd.Process.Kill()
 	if err != nil && !errors.Is(err, os.ErrProcessDone) {
 		return err
@@ -2569,26 +2527,50 @@ func (p *process) kill() error {
 	return nil
 }
 
-// The rest of this chapter reads the flags.
+func (c *cluster) killAll() {
+	for _, id := range c.running() {
+		if err := c.kill(id); err != nil {
+			log.Println("error:", err)
+		}
+	}
+}
 
+// The rest of this chapter reads the command line.
+
+const usage = `go run . [FLAGS]            start a cluster and a console; type help there
+go run . [FLAGS] COMMAND    give one command to the running cluster, such as get x
+go run . [FLAGS] live       draw its servers, again and again
+
+`
+
+type options struct {
+	args       []string // the command line itself
+	id         int      // the one server that this terminal is for, or none
+	addresses  map[int]netip.AddrPort
+	dir        string
+	tickLength time.Duration
+	freeze     bool
+	watch      watchLevel
+	live       bool   // draw a cluster that is running already
+	command    string // for a cluster that is running already, or empty
+}
+
+// maxServers is how many columns fit into the picture.
+const maxServers = 9
+
+// parseOptions reads the command line. For -h, it prints the usage and returns flag.ErrHelp.
 func parseOptions(args []string) (options, error) {
-	var o options
+	o := options{args: args, watch: watchEvents}
 	flags := flag.NewFlagSet("raft", flag.ContinueOnError)
-	flags.SetOutput(io.Discard) // main says what is wrong, in one line.
-	number := flags.Int("n", 3, "the `number` of servers, at local ports from 9001 on")
+	flags.SetOutput(io.Discard) // The function main reports an error, in one line.
+	count := flags.Int("n", 3, "the `number` of servers, at local ports from 9001 on")
 	peers := flags.String("peers", "", "instead of -n, all `servers`: 1=HOST:PORT,2=HOST:PORT and so on")
-	flags.StringVar(&o.dir, "dir", "data", "the `folder` of the servers' files")
+	flags.StringVar(&o.dir, "dir", "data", "the `directory` of the servers' files")
 	flags.DurationVar(&o.tickLength, "tick", 50*time.Millisecond, "the `length` of a tick; 10ms is as in the paper")
 	flags.BoolVar(&o.freeze, "freeze", false, "begin with clocks that stand still")
-	flags.IntVar(&o.watch, "watch", watchEvents, "the `level`: narrate nothing (0), events (1) or all (2)")
-	flags.Func("id", "start only the server with this `number`, and its console", func(text string) error {
-		id, err := strconv.Atoi(text)
-		if err != nil || id < 1 {
-			return errors.New("servers have numbers from 1 on")
-		}
-		o.id = id
-		return nil
-	})
+	flags.Func("watch", "the `level`: narrate nothing (0), events (1, the default) or all (2)", o.setWatch)
+	flags.Func("id", "start only the server with this `number`, and its console", o.setID)
+
 	err := flags.Parse(args)
 	if errors.Is(err, flag.ErrHelp) {
 		fmt.Print(usage)
@@ -2599,85 +2581,116 @@ func parseOptions(args []string) (options, error) {
 	if err != nil {
 		return options{}, fmt.Errorf("%w; -h lists the flags", err)
 	}
+
 	if o.tickLength < time.Millisecond {
 		return options{}, errors.New("-tick is 1ms or more")
 	}
-	if o.watch < watchNothing || o.watch > watchMessages {
-		return options{}, errors.New("-watch is 0, 1 or 2")
-	}
-	if *peers == "" {
-		if *number < 1 || *number > maxServers {
-			return options{}, fmt.Errorf("-n is a number from 1 to %d", maxServers)
-		}
-		o.addresses = localAddresses(*number)
-	} else {
+	if *peers != "" {
 		o.addresses, err = parsePeers(*peers)
-		if err != nil {
-			return options{}, err
-		}
+	} else {
+		o.addresses, err = localAddresses(*count)
 	}
-	if o.id != none && !slices.Contains(o.ids(), o.id) {
-		return options{}, fmt.Errorf("-id is one of %s", joinIDs(o.ids()))
+	if err != nil {
+		return options{}, err
 	}
-	if flags.Arg(0) == "live" {
-		if flags.NArg() > 1 {
-			return options{}, errors.New("live needs nothing after it, and flags come before it")
-		}
-		o.live = true
-		return o, nil
+	if _, ok := o.addresses[o.id]; o.id != none && !ok {
+		return options{}, fmt.Errorf("there is no server %d; check -n or -peers", o.id)
 	}
-	o.command = strings.Join(flags.Args(), " ")
-	if flags.NArg() > 0 && o.command == "" {
-		return options{}, errors.New("the command is empty")
+	if err := o.setCommand(flags.Args()); err != nil {
+		return options{}, err
 	}
 	return o, nil
 }
 
-// maxServers is how many columns fit into a picture. The servers have numbers up to this.
-const maxServers = 9
-
-func localAddresses(servers int) map[int]netip.AddrPort {
-	addresses := map[int]netip.AddrPort{}
-	for id := 1; id <= servers; id++ {
-		addresses[id] = netip.AddrPortFrom(netip.MustParseAddr("127.0.0.1"), uint16(9000+id))
+func (o *options) setWatch(text string) error {
+	level, err := parseWatchLevel(text)
+	if err != nil {
+		return err
 	}
-	return addresses
+	o.watch = level
+	return nil
 }
 
-// parsePeers reads a list such as 1=HOST:PORT,2=HOST:PORT.
-func parsePeers(peers string) (map[int]netip.AddrPort, error) {
+func (o *options) setID(text string) error {
+	id, err := strconv.Atoi(text)
+	if err != nil || id < 1 {
+		return errors.New("servers are numbered from 1")
+	}
+	o.id = id
+	return nil
+}
+
+// setCommand takes the words after the flags.
+func (o *options) setCommand(words []string) error {
+	if len(words) == 0 {
+		return nil
+	}
+	if words[0] == "live" {
+		if len(words) > 1 {
+			return errors.New("live takes no argument, and flags come before it")
+		}
+		o.live = true
+		return nil
+	}
+	o.command = strings.Join(words, " ")
+	if o.command == "" {
+		return errors.New("the command is empty")
+	}
+	return nil
+}
+
+// localAddresses returns the ports 9001, 9002 and so on of this machine.
+func localAddresses(count int) (map[int]netip.AddrPort, error) {
+	if count < 1 || count > maxServers {
+		return nil, fmt.Errorf("-n is a number from 1 to %d", maxServers)
+	}
 	addresses := map[int]netip.AddrPort{}
-	for _, peer := range strings.Split(peers, ",") {
-		number, hostPort, hasAddress := strings.Cut(peer, "=")
-		id, err := strconv.Atoi(number)
-		if !hasAddress || err != nil || id < 1 || id > maxServers {
-			return nil, fmt.Errorf("-peers needs 1=HOST:PORT,2=HOST:PORT and so on, up to %d, not %q", maxServers, peer)
-		}
-		if _, ok := addresses[id]; ok {
-			return nil, fmt.Errorf("-peers has the number %d twice", id)
-		}
-		resolved, err := net.ResolveUDPAddr("udp", hostPort)
+	for id := 1; id <= count; id++ {
+		addresses[id] = netip.AddrPortFrom(netip.MustParseAddr("127.0.0.1"), uint16(9000+id))
+	}
+	return addresses, nil
+}
+
+// parsePeers reads a list such as "1=HOST:PORT,2=HOST:PORT".
+func parsePeers(list string) (map[int]netip.AddrPort, error) {
+	addresses := map[int]netip.AddrPort{}
+	for _, peer := range strings.Split(list, ",") {
+		id, address, err := parsePeer(peer)
 		if err != nil {
 			return nil, fmt.Errorf("-peers has %q: %w", peer, err)
 		}
-		ip := resolved.AddrPort().Addr().Unmap() // Go may write an IPv4 address as IPv6.
-		if !ip.IsValid() || ip.IsUnspecified() || resolved.Port == 0 {
-			return nil, fmt.Errorf("-peers has %q, which is no address that others can send to", peer)
-		}
-		address := netip.AddrPortFrom(ip, uint16(resolved.Port))
-		for _, other := range addresses {
-			if address == other {
-				return nil, fmt.Errorf("-peers has the address %v twice", address)
+		for otherID, other := range addresses {
+			if id == otherID || address == other {
+				return nil, fmt.Errorf("-peers has the number or the address of %q twice", peer)
 			}
-			// On a machine itself, its name often means 127.0.1.1.
-			sameReach := ip.IsLoopback() == other.Addr().IsLoopback()
-			sameVersion := ip.Is4() == other.Addr().Is4()
-			if !sameReach || !sameVersion {
-				return nil, fmt.Errorf("-peers has %v and %v, which cannot reach each other; give numbers, not names",
-					address, other)
+			if !isReachable(address.Addr(), other.Addr()) {
+				return nil, fmt.Errorf("-peers has %v and %v, which cannot reach each other", address, other)
 			}
 		}
 		addresses[id] = address
 	}
 	return addresses, nil
+}
+
+func parsePeer(peer string) (id int, address netip.AddrPort, err error) {
+	idText, hostPort, ok := strings.Cut(peer, "=")
+	id, err = strconv.Atoi(idText)
+	if !ok || err != nil || id < 1 || id > maxServers {
+		return none, netip.AddrPort{}, fmt.Errorf("want N=HOST:PORT, with N from 1 to %d", maxServers)
+	}
+	resolved, err := net.ResolveUDPAddr("udp", hostPort)
+	if err != nil {
+		return none, netip.AddrPort{}, err
+	}
+	ip := resolved.AddrPort().Addr().Unmap() // The resolver may return IPv4 in the form of IPv6.
+	if !ip.IsValid() || ip.IsUnspecified() || resolved.Port == 0 {
+		return none, netip.AddrPort{}, errors.New("nobody can send to this address")
+	}
+	return id, netip.AddrPortFrom(ip, uint16(resolved.Port)), nil
+}
+
+// isReachable reports whether two addresses are of the same kind. It is easy to mix kinds by
+// accident: on Debian, a machine resolves its own name to a loopback address.
+func isReachable(a, b netip.Addr) bool {
+	return a.IsLoopback() == b.IsLoopback() && a.Is4() == b.Is4()
 }

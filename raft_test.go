@@ -29,6 +29,7 @@ import (
 	"runtime"
 	"runtime/debug"
 	"slices"
+	"strconv"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -74,59 +75,50 @@ func stateOf(s *server) state {
 	}
 }
 
-// newTestServer makes a server in this state. It is tick 100, and all timeouts are far away.
+// newTestServer makes a server in this state. Its clock has just started, and nothing is due for a
+// long time.
 func newTestServer(given state) *server {
-	s := newServer(1, []int{2, 3}, firstState(), rand.New(rand.NewPCG(1, 1)))
-	s.now = 100
-	s.nextIndex = map[int]int{}
-	s.matchIndex = map[int]int{}
-	s.sentUpTo = map[int]int{}
-	if given.Role == leader {
-		s.becomeLeader() // This prepares what exercises have added to leaders. All else is set below.
-	}
-	s.persistentState = persistentState{
+	const farAway = 100
+	saved := persistentState{
 		currentTerm: given.CurrentTerm,
 		votedFor:    given.VotedFor,
 		log:         entriesOf(given.Log),
 	}
+	s := newServer(1, []int{2, 3}, saved, rand.New(rand.NewPCG(1, 1)))
+	s.role = cmp.Or(given.Role, follower)
 	s.commitIndex = given.CommitIndex
 	s.lastApplied = given.CommitIndex
 	s.leaderID = given.LeaderID
-	s.role = cmp.Or(given.Role, follower)
-	s.electionAt = 200
-	s.heartbeatAt = 200
-	s.outbox = outbox{}
+	s.now = 3
+	s.electionAt = farAway
+	s.votes = map[int]bool{}
+	s.followers = map[int]*progress{}
+	for _, peer := range s.peers {
+		s.followers[peer] = &progress{nextIndex: len(given.Log) + 1, dueAt: farAway}
+	}
 	switch s.role {
 	case candidate:
-		s.votes = map[int]bool{1: true}
+		s.votes[s.id] = true
 	case leader:
 		s.leaderID = s.id
-		for _, peer := range s.peers {
-			s.nextIndex[peer] = len(given.Log) + 1
-			s.matchIndex[peer] = 0
-			s.sentUpTo[peer] = 0
-		}
 	}
 	return s
 }
 
 // testEntry makes an entry. At the same index and term, it is always the same.
-func testEntry(index, term int) *entry {
-	return &entry{Term: term, Request: clientRequest{
-		Client:  "c1",
-		Serial:  int64(index),
-		Command: fmt.Sprintf("set x %d", index),
-	}}
+func testEntry(index, term int) entry {
+	request := clientRequest{Client: "c1", Serial: int64(index), Command: fmt.Sprintf("set x %d", index)}
+	return entry{Term: term, Command: request.String()}
 }
 
 // entriesOf makes a log, with the empty entry 0 in front.
-func entriesOf(terms []int) []*entry {
-	return append(firstState().log, entriesAfter(0, terms...)...)
+func entriesOf(terms []int) []entry {
+	return append(initialState().log, entriesAfter(0, terms...)...)
 }
 
 // entriesAfter makes entries for a message. They begin at prevLogIndex + 1.
-func entriesAfter(prevLogIndex int, terms ...int) []*entry {
-	var entries []*entry
+func entriesAfter(prevLogIndex int, terms ...int) []entry {
+	var entries []entry
 	for i, term := range terms {
 		entries = append(entries, testEntry(prevLogIndex+1+i, term))
 	}
@@ -134,7 +126,7 @@ func entriesAfter(prevLogIndex int, terms ...int) []*entry {
 }
 
 // termsOf is the reverse of entriesAfter. For a log, leave out entry 0: termsOf(s.log[1:]).
-func termsOf(entries []*entry) []int {
+func termsOf(entries []entry) []int {
 	var terms []int
 	for _, e := range entries {
 		terms = append(terms, e.Term)
@@ -176,25 +168,16 @@ func limitTime(what string, limit time.Duration) *time.Timer {
 	})
 }
 
-// takeStep runs a step of a server, and empties the outbox. It returns what was in there, in the
-// order of the receivers.
-func takeStep(s *server) outbox {
-	stepInOrder(s)
-	out := s.outbox
-	s.outbox = outbox{}
-	return out
-}
-
-// stepInOrder runs a step of a server. It leaves the outbox for perform, but makes its order
-// certain, since no rule says who comes first.
-func stepInOrder(s *server) {
+// takeStep runs a step of a server, and empties the outbox. It returns the messages in the order of
+// their receivers, since no rule says who comes first.
+func takeStep(s *server) []message {
 	s.step()
-	slices.SortStableFunc(s.outbox.messages, func(a, b message) int {
+	messages := s.outbox
+	s.outbox = nil
+	slices.SortStableFunc(messages, func(a, b message) int {
 		return cmp.Compare(a.To, b.To)
 	})
-	slices.SortStableFunc(s.outbox.replies, func(a, b clientReply) int {
-		return a.to.Compare(b.to)
-	})
+	return messages
 }
 
 // textOf is a message as it travels.
@@ -230,7 +213,7 @@ func TestNewServer(t *testing.T) {
 	}{
 		{
 			rule:  "A server that starts for the first time is a follower, and knows nothing",
-			saved: firstState(),
+			saved: initialState(),
 			want:  state{Role: follower},
 		},
 		{
@@ -347,7 +330,7 @@ func TestRequestVote(t *testing.T) {
 				LastLogTerm:  row.gets.LastLogTerm,
 			}})
 			got := result{VotedFor: s.votedFor}
-			for _, m := range s.outbox.messages {
+			for _, m := range s.outbox {
 				if m.RequestVoteReply != nil && m.To == row.gets.CandidateID {
 					got.Replies++
 					got.Term = m.Term
@@ -487,7 +470,7 @@ func TestAppendEntries(t *testing.T) {
 				LeaderCommit: row.gets.LeaderCommit,
 			}})
 			got := result{Log: termsOf(s.log[1:]), CommitIndex: s.commitIndex}
-			for _, m := range s.outbox.messages {
+			for _, m := range s.outbox {
 				if m.AppendEntriesReply != nil && m.To == 2 {
 					got.Replies++
 					got.Term = m.Term
@@ -510,7 +493,7 @@ func TestRefusal(t *testing.T) {
 		s := newTestServer(given)
 		s.receive(request)
 		lastLogIndex := 0
-		for _, m := range s.outbox.messages {
+		for _, m := range s.outbox {
 			if m.AppendEntriesReply != nil {
 				lastLogIndex = m.AppendEntriesReply.LastLogIndex
 			}
@@ -522,10 +505,11 @@ func TestRefusal(t *testing.T) {
 
 // ---- T5. The box Rules for Servers: all servers -------------------------------------------------
 
+// TestAllServersApply has a server with three entries, of which it has applied the first.
 func TestAllServersApply(t *testing.T) {
 	type result struct {
 		LastApplied int
-		X           string // the value of x in the state machine
+		Applied     []string
 	}
 	rows := []struct {
 		rule        string
@@ -533,27 +517,26 @@ func TestAllServersApply(t *testing.T) {
 		want        result
 	}{
 		{
-			rule:        "[All1] Nothing is applied that is not committed",
-			commitIndex: 0,
-			want:        result{LastApplied: 0, X: ""},
+			rule:        "[All1] Nothing is applied that is not committed, and nothing twice",
+			commitIndex: 1,
+			want:        result{LastApplied: 1},
 		},
 		{
 			rule:        "[All1] What is committed is applied, in the order of the log",
-			commitIndex: 2,
-			want:        result{LastApplied: 2, X: "8"},
+			commitIndex: 3,
+			want:        result{LastApplied: 3, Applied: []string{"c1 2 set x 2", "c1 3 set x 3"}},
 		},
 	}
 	for _, row := range rows {
 		example(t, row.rule, func(t *testing.T) {
-			s := newTestServer(state{CurrentTerm: 1})
-			for i, command := range []string{"set x 7", "incr x", "incr x"} {
-				request := clientRequest{Client: "c1", Serial: int64(i + 1), Command: command}
-				s.log = append(s.log, &entry{Term: 1, Request: request})
-			}
+			s := newTestServer(state{CurrentTerm: 1, Log: []int{1, 1, 1}, CommitIndex: 1})
 			s.commitIndex = row.commitIndex
-			takeStep(s)
-			got := result{LastApplied: s.lastApplied, X: s.machine.values["x"]}
-			situation := fmt.Sprintf("set x 7, incr x, incr x; commitIndex is %d", row.commitIndex)
+			n := &notebook{}
+			if err := s.perform(n); err != nil {
+				t.Fatal(err)
+			}
+			got := result{LastApplied: s.lastApplied, Applied: n.applied}
+			situation := fmt.Sprintf("three entries, lastApplied 1, commitIndex %d", row.commitIndex)
 			compare(t, situation, got, row.want)
 		})
 	}
@@ -603,12 +586,6 @@ func TestAllServersTerm(t *testing.T) {
 			want:  state{Role: follower, CurrentTerm: 5, VotedFor: 1, LeaderID: 3},
 		},
 		{
-			rule:  "A confirmation that comes too late changes nothing",
-			given: state{CurrentTerm: 5, VotedFor: 1, LeaderID: 3},
-			gets:  message{From: 2, Term: 5, AppendEntriesReply: &appendEntriesReply{Success: true, MatchIndex: 3}},
-			want:  state{Role: follower, CurrentTerm: 5, VotedFor: 1, LeaderID: 3},
-		},
-		{
 			rule:  "[All2] A message of an older term leaves a leader as it is",
 			given: state{Role: leader, CurrentTerm: 5, VotedFor: 1},
 			gets:  message{From: 2, Term: 4, AppendEntries: &appendEntries{LeaderID: 2}},
@@ -621,7 +598,6 @@ func TestAllServersTerm(t *testing.T) {
 			s.receive(row.gets)
 			situation := fmt.Sprintf("%v gets %s", row.given, textOf(row.gets))
 			compare(t, situation, stateOf(s), row.want)
-			compare(t, situation+"; then matchIndex of S2 is", s.matchIndex[2], 0)
 		})
 	}
 }
@@ -656,11 +632,9 @@ func TestElectionTimeout(t *testing.T) {
 		example(t, row.rule, func(t *testing.T) {
 			s := newTestServer(row.given)
 			s.peers = nil
-			s.votes = nil // Its own vote would be a majority now.
 			s.electionAt = s.now + 1
 			s.tick()
 			takeStep(s)
-			takeStep(s) // It may first have asked itself (exercise 6).
 			compare(t, row.given.String()+"; then currentTerm is", s.currentTerm, row.currentTerm)
 		})
 	}
@@ -730,7 +704,6 @@ func TestResetElectionTimeout(t *testing.T) {
 		example(t, row.rule, func(t *testing.T) {
 			s := newTestServer(row.given)
 			s.electionAt = s.now + 1
-			takeStep(s) // A leader may restart its own timeout all the time.
 			s.receive(row.gets)
 			takeStep(s)
 			isRestarted := s.electionAt > s.now+1
@@ -743,6 +716,7 @@ func TestResetElectionTimeout(t *testing.T) {
 // TestElectionTimeoutIsRandom draws many timeouts. Servers with equal ones would split every vote.
 func TestElectionTimeoutIsRandom(t *testing.T) {
 	s := newTestServer(state{})
+	s.now = 1000
 	drawn := map[int]bool{}
 	for range 1000 {
 		s.resetElectionTimeout()
@@ -783,7 +757,7 @@ func TestStartElection(t *testing.T) {
 			Votes:     s.votes,
 			Restarted: s.electionAt > s.now+1,
 		}
-		for _, m := range takeStep(s).messages {
+		for _, m := range takeStep(s) {
 			if m.RequestVote != nil {
 				got.Requests = append(got.Requests, request{
 					To:           m.To,
@@ -902,8 +876,6 @@ func TestVoteAndTimeout(t *testing.T) {
 
 // ---- T7. The box Rules for Servers: leaders -----------------------------------------------------
 
-// TestBecomeLeader looks only at messages without entries, since a leader may begin with an entry
-// of its own (exercise 2).
 func TestBecomeLeader(t *testing.T) {
 	type heartbeat struct {
 		To           int
@@ -916,24 +888,23 @@ func TestBecomeLeader(t *testing.T) {
 	type result struct {
 		Role       role
 		LeaderID   int
-		MatchIndex []int // of S2 and S3
+		MatchIndex map[int]int
 		Heartbeats []heartbeat
 	}
 	rule := "[Lead1] A new leader expects all logs to be like its own, and sends heartbeats at once"
 	example(t, rule, func(t *testing.T) {
 		given := state{Role: candidate, CurrentTerm: 5, VotedFor: 1, Log: []int{1, 4}, CommitIndex: 1}
 		s := newTestServer(given)
-		s.nextIndex = map[int]int{2: 1, 3: 1} // It has led before, and knows old numbers.
-		s.matchIndex = map[int]int{2: 2, 3: 2}
+		s.followers[2].nextIndex = 1 // It has led before, and has old numbers.
+		s.followers[3].matchIndex = 2
 		s.receive(message{From: 2, Term: 5, RequestVoteReply: &requestVoteReply{VoteGranted: true}})
-		out := takeStep(s)
-		got := result{
-			Role:       s.role,
-			LeaderID:   s.leaderID,
-			MatchIndex: []int{s.matchIndex[2], s.matchIndex[3]},
+		messages := takeStep(s)
+		got := result{Role: s.role, LeaderID: s.leaderID, MatchIndex: map[int]int{}}
+		for peer, p := range s.followers {
+			got.MatchIndex[peer] = p.matchIndex
 		}
-		for _, m := range out.messages {
-			if m.AppendEntries == nil || len(m.AppendEntries.Entries) > 0 {
+		for _, m := range messages {
+			if m.AppendEntries == nil {
 				continue
 			}
 			got.Heartbeats = append(got.Heartbeats, heartbeat{
@@ -948,7 +919,7 @@ func TestBecomeLeader(t *testing.T) {
 		want := result{
 			Role:       leader,
 			LeaderID:   1,
-			MatchIndex: []int{0, 0},
+			MatchIndex: map[int]int{2: 0, 3: 0},
 			Heartbeats: []heartbeat{
 				{To: 2, Term: 5, LeaderID: 1, PrevLogIndex: 2, PrevLogTerm: 4, LeaderCommit: 1},
 				{To: 3, Term: 5, LeaderID: 1, PrevLogIndex: 2, PrevLogTerm: 4, LeaderCommit: 1},
@@ -960,10 +931,10 @@ func TestBecomeLeader(t *testing.T) {
 
 // TestReplicate has a leader with the log 1 2 5 5, and looks at what its follower S2 gets.
 func TestReplicate(t *testing.T) {
-	type progress struct {
-		NextIndex   int
-		HeartbeatIn int // ticks
-		WaitsFor    int // S2 got entries up to here, and has not confirmed them yet.
+	type known struct { // what the leader knows about S2
+		NextIndex int
+		SentUpTo  int
+		DueIn     int // ticks
 	}
 	type part struct {
 		PrevLogIndex int
@@ -971,69 +942,81 @@ func TestReplicate(t *testing.T) {
 		Entries      []int
 	}
 	type result struct {
-		Messages    []part
-		HeartbeatIn int // ticks, from now on
+		Messages []part
+		SentUpTo int
+		DueIn    int // ticks
 	}
 	rows := []struct {
 		rule  string
-		given progress
+		given known
 		want  result
 	}{
 		{
 			rule:  "[Lead1] A follower that lacks nothing gets no message before the heartbeat is due",
-			given: progress{NextIndex: 5, HeartbeatIn: 1},
-			want:  result{HeartbeatIn: 1},
+			given: known{NextIndex: 5, SentUpTo: 4, DueIn: 1},
+			want:  result{SentUpTo: 4, DueIn: 1},
 		},
 		{
 			rule:  "[Lead1] When it is due, the follower gets a message without entries",
-			given: progress{NextIndex: 5, HeartbeatIn: 0},
+			given: known{NextIndex: 5, SentUpTo: 4, DueIn: 0},
 			want: result{
-				Messages:    []part{{PrevLogIndex: 4, PrevLogTerm: 5}},
-				HeartbeatIn: heartbeatInterval,
+				Messages: []part{{PrevLogIndex: 4, PrevLogTerm: 5}},
+				SentUpTo: 4,
+				DueIn:    heartbeatInterval,
 			},
 		},
 		{
 			rule:  "[Lead3] A follower that lacks entries gets them at once, from nextIndex on",
-			given: progress{NextIndex: 3, HeartbeatIn: 1},
+			given: known{NextIndex: 3, SentUpTo: 2, DueIn: 1},
 			want: result{
-				Messages:    []part{{PrevLogIndex: 2, PrevLogTerm: 2, Entries: []int{5, 5}}},
-				HeartbeatIn: 1,
+				Messages: []part{{PrevLogIndex: 2, PrevLogTerm: 2, Entries: []int{5, 5}}},
+				SentUpTo: 4,
+				DueIn:    heartbeatInterval,
 			},
 		},
 		{
-			rule:  "Not in the figure: the same entries are not sent again before the reply comes",
-			given: progress{NextIndex: 3, HeartbeatIn: 1, WaitsFor: 4},
-			want:  result{HeartbeatIn: 1},
-		},
-		{
-			rule:  "Not in the figure: but they may be lost, so after the next heartbeat, they are",
-			given: progress{NextIndex: 4, HeartbeatIn: 0, WaitsFor: 4},
+			rule:  "[Lead3] A single entry is enough for that",
+			given: known{NextIndex: 4, SentUpTo: 3, DueIn: 1},
 			want: result{
-				Messages: []part{
-					{PrevLogIndex: 3, PrevLogTerm: 5},
-					{PrevLogIndex: 3, PrevLogTerm: 5, Entries: []int{5}},
-				},
-				HeartbeatIn: heartbeatInterval,
+				Messages: []part{{PrevLogIndex: 3, PrevLogTerm: 5, Entries: []int{5}}},
+				SentUpTo: 4,
+				DueIn:    heartbeatInterval,
 			},
 		},
 		{
-			rule:  "[Lead3] Before the first entry is the empty one at index 0",
-			given: progress{NextIndex: 1, HeartbeatIn: 1},
+			rule:  "Not in the figure: while the leader waits for a reply, it sends no entries",
+			given: known{NextIndex: 3, SentUpTo: 3, DueIn: 1},
+			want:  result{SentUpTo: 3, DueIn: 1},
+		},
+		{
+			rule:  "Not in the figure: but they may be lost, so the next heartbeat has them again",
+			given: known{NextIndex: 4, SentUpTo: 4, DueIn: 0},
 			want: result{
-				Messages:    []part{{PrevLogIndex: 0, PrevLogTerm: 0, Entries: []int{1, 2, 5, 5}}},
-				HeartbeatIn: 1,
+				Messages: []part{{PrevLogIndex: 3, PrevLogTerm: 5, Entries: []int{5}}},
+				SentUpTo: 4,
+				DueIn:    heartbeatInterval,
+			},
+		},
+		{
+			rule:  "[Lead3] Before the first entry is the placeholder at index 0",
+			given: known{NextIndex: 1, DueIn: 1},
+			want: result{
+				Messages: []part{{PrevLogIndex: 0, PrevLogTerm: 0, Entries: []int{1, 2, 5, 5}}},
+				SentUpTo: 4,
+				DueIn:    heartbeatInterval,
 			},
 		},
 	}
 	for _, row := range rows {
 		example(t, row.rule, func(t *testing.T) {
 			s := newTestServer(state{Role: leader, CurrentTerm: 5, VotedFor: 1, Log: []int{1, 2, 5, 5}})
-			s.nextIndex[2] = row.given.NextIndex
-			s.sentUpTo[2] = row.given.WaitsFor
-			s.heartbeatAt = s.now + row.given.HeartbeatIn
-			out := takeStep(s)
-			got := result{HeartbeatIn: s.heartbeatAt - s.now}
-			for _, m := range messagesTo(2, out.messages) {
+			p := s.followers[2]
+			p.nextIndex = row.given.NextIndex
+			p.sentUpTo = row.given.SentUpTo
+			p.dueAt = s.now + row.given.DueIn
+			messages := takeStep(s)
+			got := result{SentUpTo: p.sentUpTo, DueIn: p.dueAt - s.now}
+			for _, m := range messagesTo(2, messages) {
 				if m.AppendEntries == nil {
 					t.Errorf("a leader sends AppendEntries, and not %s", textOf(m))
 					continue
@@ -1052,7 +1035,7 @@ func TestReplicate(t *testing.T) {
 
 // TestAppendEntriesReply has a leader of term 5 with ten entries, which gets a reply from S2.
 func TestAppendEntriesReply(t *testing.T) {
-	type progress struct {
+	type known struct {
 		NextIndex  int
 		MatchIndex int
 	}
@@ -1064,75 +1047,86 @@ func TestAppendEntriesReply(t *testing.T) {
 	}
 	rows := []struct {
 		rule      string
-		given     progress
+		given     known
 		gets      reply
-		want      progress
+		want      known
 		sendsMore bool // S2 gets another message at once
 	}{
 		{
 			rule:  "[Lead3] After a success, nextIndex and matchIndex rise",
-			given: progress{NextIndex: 7, MatchIndex: 3},
+			given: known{NextIndex: 7, MatchIndex: 3},
 			gets:  reply{Term: 5, Success: true, MatchIndex: 10},
-			want:  progress{NextIndex: 11, MatchIndex: 10},
+			want:  known{NextIndex: 11, MatchIndex: 10},
 		},
 		{
 			rule:      "[Lead3] After a refusal, nextIndex falls by one, and the leader tries again",
-			given:     progress{NextIndex: 7, MatchIndex: 0},
+			given:     known{NextIndex: 7, MatchIndex: 0},
 			gets:      reply{Term: 5, LastLogIndex: 20},
-			want:      progress{NextIndex: 6, MatchIndex: 0},
+			want:      known{NextIndex: 6, MatchIndex: 0},
 			sendsMore: true,
 		},
 		{
 			rule:      "Not in the figure: if the follower's log is shorter, nextIndex falls to right after its end",
-			given:     progress{NextIndex: 7, MatchIndex: 0},
+			given:     known{NextIndex: 7, MatchIndex: 0},
 			gets:      reply{Term: 5, LastLogIndex: 2},
-			want:      progress{NextIndex: 3, MatchIndex: 0},
+			want:      known{NextIndex: 3, MatchIndex: 0},
 			sendsMore: true,
 		},
 		{
 			rule:  "[Lead3] A late success confirms less, and nothing falls",
-			given: progress{NextIndex: 11, MatchIndex: 10},
+			given: known{NextIndex: 11, MatchIndex: 10},
 			gets:  reply{Term: 5, Success: true, MatchIndex: 2},
-			want:  progress{NextIndex: 11, MatchIndex: 10},
+			want:  known{NextIndex: 11, MatchIndex: 10},
 		},
 		{
 			rule:      "A refusal may arrive late, and nextIndex is never lower than 1",
-			given:     progress{NextIndex: 1, MatchIndex: 0},
+			given:     known{NextIndex: 1, MatchIndex: 0},
 			gets:      reply{Term: 5, LastLogIndex: 20},
-			want:      progress{NextIndex: 1, MatchIndex: 0},
+			want:      known{NextIndex: 1, MatchIndex: 0},
 			sendsMore: true,
 		},
 		{
 			rule:  "A success of an earlier term changes nothing, since the log may have changed",
-			given: progress{NextIndex: 7, MatchIndex: 3},
+			given: known{NextIndex: 7, MatchIndex: 3},
 			gets:  reply{Term: 4, Success: true, MatchIndex: 10},
-			want:  progress{NextIndex: 7, MatchIndex: 3},
+			want:  known{NextIndex: 7, MatchIndex: 3},
 		},
 		{
 			rule:  "A refusal of an earlier term changes nothing, either",
-			given: progress{NextIndex: 7, MatchIndex: 3},
+			given: known{NextIndex: 7, MatchIndex: 3},
 			gets:  reply{Term: 4, LastLogIndex: 4},
-			want:  progress{NextIndex: 7, MatchIndex: 3},
+			want:  known{NextIndex: 7, MatchIndex: 3},
 		},
 	}
 	for _, row := range rows {
 		example(t, row.rule, func(t *testing.T) {
 			s := newTestServer(state{Role: leader, CurrentTerm: 5, VotedFor: 1, Log: slices.Repeat([]int{1}, 10)})
-			s.nextIndex[2] = row.given.NextIndex
-			s.matchIndex[2] = row.given.MatchIndex
-			s.sentUpTo[2] = 10 // All entries are under way, so only a refusal makes the leader send more.
+			p := s.followers[2]
+			p.nextIndex = row.given.NextIndex
+			p.matchIndex = row.given.MatchIndex
+			p.sentUpTo = 10 // All entries are under way, so only a refusal makes the leader send more.
 			s.receive(message{From: 2, Term: row.gets.Term, AppendEntriesReply: &appendEntriesReply{
 				Success:      row.gets.Success,
 				MatchIndex:   row.gets.MatchIndex,
 				LastLogIndex: row.gets.LastLogIndex,
 			}})
-			got := progress{NextIndex: s.nextIndex[2], MatchIndex: s.matchIndex[2]}
+			got := known{NextIndex: p.nextIndex, MatchIndex: p.matchIndex}
 			situation := fmt.Sprintf("%+v, ten entries in the log; gets %+v", row.given, row.gets)
 			compare(t, situation, got, row.want)
-			sendsMore := len(messagesTo(2, takeStep(s).messages)) > 0
+			sendsMore := len(messagesTo(2, takeStep(s))) > 0
 			compare(t, situation+"; does S2 get another message?", sendsMore, row.sendsMore)
 		})
 	}
+}
+
+func TestReplyToFollower(t *testing.T) {
+	rule := "A server that does not lead ignores a reply to AppendEntries"
+	example(t, rule, func(t *testing.T) {
+		given := state{CurrentTerm: 5, VotedFor: 1, Log: []int{5}}
+		s := newTestServer(given)
+		s.receive(message{From: 2, Term: 5, AppendEntriesReply: &appendEntriesReply{Success: true, MatchIndex: 1}})
+		compare(t, given.String()+" gets a success; then matchIndex of S2 is", s.followers[2].matchIndex, 0)
+	})
 }
 
 // TestOneCopy has a leader that has sent entry 1, and then again with entry 2, since no reply had
@@ -1142,14 +1136,14 @@ func TestOneCopy(t *testing.T) {
 	rule := "Not in the figure: until the next heartbeat, no entries are sent while a reply is missing"
 	example(t, rule, func(t *testing.T) {
 		s := newTestServer(state{Role: leader, CurrentTerm: 5, VotedFor: 1, Log: []int{5, 5, 5}})
-		s.nextIndex[2] = 1
-		s.sentUpTo[2] = 2
+		s.followers[2].nextIndex = 1
+		s.followers[2].sentUpTo = 2
 		var sent []int // messages to S2 after each reply
 		for _, index := range []int{1, 2, 2} {
 			s.receive(message{From: 2, Term: 5, AppendEntriesReply: &appendEntriesReply{
 				Success: true, MatchIndex: index,
 			}})
-			sent = append(sent, len(messagesTo(2, takeStep(s).messages)))
+			sent = append(sent, len(messagesTo(2, takeStep(s))))
 		}
 		compare(t, "S2 confirms entries 1, 2 and 2; the messages that it gets", sent, []int{0, 1, 0})
 	})
@@ -1223,14 +1217,44 @@ func TestCommit(t *testing.T) {
 			for i, index := range row.matchIndex {
 				peer := i + 2
 				s.peers = append(s.peers, peer)
-				s.matchIndex[peer] = index
-				s.nextIndex[peer] = index + 1
+				s.followers[peer] = &progress{nextIndex: index + 1, matchIndex: index}
 			}
 			takeStep(s)
 			situation := fmt.Sprintf("leader of term 5, log %v, matchIndex of the others %v",
 				row.log, row.matchIndex)
 			compare(t, situation+"; then commitIndex is", s.commitIndex, row.commitIndex)
 		})
+	}
+}
+
+// mailbox is a network that keeps the replies to clients, and loses all messages.
+type mailbox map[netip.AddrPort][]clientReply
+
+func (m mailbox) send(to netip.AddrPort, d datagram) {
+	if d.ClientReply != nil {
+		m[to] = append(m[to], *d.ClientReply)
+	}
+}
+
+// testAddress is where a server or a client is, in tests that have no real network. Servers use
+// their numbers as ports.
+func testAddress(port int) netip.AddrPort {
+	return netip.AddrPortFrom(netip.MustParseAddr("127.0.0.1"), uint16(port))
+}
+
+// newTestHost gives a server a store, this network, and a disk that forgets.
+func newTestHost(s *server, n network) *host {
+	addresses := map[int]netip.AddrPort{s.id: testAddress(s.id)}
+	for _, peer := range s.peers {
+		addresses[peer] = testAddress(peer)
+	}
+	return newHost(s, newDisk(io.Discard, s.persistentState), n, addresses)
+}
+
+func mustStep(t *testing.T, h *host) {
+	t.Helper()
+	if err := h.step(); err != nil {
+		t.Fatal(err)
 	}
 }
 
@@ -1282,21 +1306,23 @@ func TestClients(t *testing.T) {
 			want:  result{Log: []int{1}, Replies: 1, Error: "not the leader"},
 		},
 	}
-	client := netip.MustParseAddrPort("127.0.0.1:5000")
+	client := testAddress(5000)
 	for _, row := range rows {
 		example(t, row.rule, func(t *testing.T) {
 			s := newTestServer(row.given)
-			s.submit(client, clientRequest{Client: "c2", Serial: 1, Command: "set x 1"})
+			replies := mailbox{}
+			h := newTestHost(s, replies)
+			h.receiveRequest(client, clientRequest{Client: "c2", Serial: 1, Command: "set x 1"})
+			mustStep(t, h)
 			situation := fmt.Sprintf("%v gets a command", row.given)
-			first := takeStep(s)
 			if row.then != nil {
 				situation += ", and then " + textOf(*row.then)
 				s.receive(*row.then)
 			}
-			second := takeStep(s)
+			mustStep(t, h)
 			got := result{Log: termsOf(s.log[1:])}
-			for _, reply := range slices.Concat(first.replies, second.replies) {
-				if reply.to == client && reply.Client == "c2" && reply.Serial == 1 {
+			for _, reply := range replies[client] {
+				if reply.Client == "c2" && reply.Serial == 1 {
 					got.Replies++
 					got.Result = reply.Result
 					got.Error = reply.Error
@@ -1308,84 +1334,104 @@ func TestClients(t *testing.T) {
 	}
 }
 
-// TestLatestAddress has a client that asks again from another address, since the answer takes long.
-func TestLatestAddress(t *testing.T) {
-	s := newTestServer(state{Role: leader, CurrentTerm: 5, VotedFor: 1})
-	first := netip.MustParseAddrPort("127.0.0.1:5001")
-	second := netip.MustParseAddrPort("127.0.0.1:5002")
-	request := clientRequest{Client: "c1", Serial: 1, Command: "set x 1"}
-	s.submit(first, request)
-	s.submit(second, request)
-	s.receive(message{From: 2, Term: 5, AppendEntriesReply: &appendEntriesReply{
-		Success: true, MatchIndex: 2, // The log has the command twice.
-	}})
-	var answered []netip.AddrPort
-	for _, reply := range takeStep(s).replies {
-		answered = append(answered, reply.to)
+// TestRepeatedRequests has a leader that gets two requests of one client, each from another port.
+// Then both are committed.
+func TestRepeatedRequests(t *testing.T) {
+	rows := []struct {
+		rule    string
+		serials []int64
+		want    mailbox
+	}{
+		{
+			rule:    "If a client asks again, the answer goes to its latest address",
+			serials: []int64{7, 7},
+			want:    mailbox{testAddress(5001): {{Client: "c1", Serial: 7, Result: "1"}}},
+		},
+		{
+			rule:    "A request that a later one has overtaken gets no answer",
+			serials: []int64{7, 6},
+			want:    mailbox{testAddress(5000): {{Client: "c1", Serial: 7, Result: "1"}}},
+		},
 	}
-	compare(t, "a client asks from two addresses, and the answer goes to", answered, []netip.AddrPort{second})
+	for _, row := range rows {
+		example(t, row.rule, func(t *testing.T) {
+			replies := mailbox{}
+			h := newTestHost(newTestServer(state{Role: leader, CurrentTerm: 5, VotedFor: 1}), replies)
+			for i, serial := range row.serials {
+				h.receiveRequest(testAddress(5000+i), clientRequest{Client: "c1", Serial: serial, Command: "incr n"})
+			}
+			h.server.receive(message{From: 2, Term: 5, AppendEntriesReply: &appendEntriesReply{
+				Success: true, MatchIndex: 2,
+			}})
+			mustStep(t, h)
+			compare(t, fmt.Sprintf("incr n, with the serials %v", row.serials), replies, row.want)
+		})
+	}
 }
 
 // ---- T8. Persistent state, and the promises of Figure 3 -----------------------------------------
 
 // notebook is an environment that notes in which order a server uses it.
 type notebook struct {
-	diskFails bool
+	saveError error
 	done      []string
+	applied   []string
 }
 
-func (n *notebook) sendMessage(m message) {
+func (n *notebook) transmit(m message) {
 	if m.AppendEntries != nil {
-		n.done = append(n.done, "send entries")
+		n.done = append(n.done, "entries")
 	} else {
-		n.done = append(n.done, "send the rest")
+		n.done = append(n.done, "vote")
 	}
 }
 
-func (n *notebook) save(state persistentState) error {
-	n.done = append(n.done, "save the state")
-	if n.diskFails {
-		return errors.New("the disk fails")
-	}
+func (n *notebook) save(persistentState, int) error {
+	n.done = append(n.done, "save")
+	return n.saveError
+}
+
+func (n *notebook) apply(command string) error {
+	n.done = append(n.done, "apply")
+	n.applied = append(n.applied, command)
 	return nil
 }
 
-func (n *notebook) sendReply(reply clientReply) {
-	n.done = append(n.done, "answer "+reply.Result)
-}
-
-// TestPerform has a server that sends entries to S2, refuses its vote to S3, and answers a client.
-// AppendEntries promise nothing, so they need not wait for the disk.
+// TestPerform has a server with a vote and entries in its outbox, and a command to apply.
 func TestPerform(t *testing.T) {
+	type result struct {
+		Done      []string
+		Error     error
+		Outbox    int // messages
+		SavedUpTo int
+	}
+	diskFull := errors.New("the disk is full")
 	rows := []struct {
 		rule      string
-		diskFails bool
-		want      string
+		saveError error
+		want      result
 	}{
 		{
-			rule: "[Persist] The state is saved before the server responds",
-			want: "send entries, save the state, send the rest, answer ok",
+			rule: "[Persist] The state is saved before the server responds; only AppendEntries does not wait",
+			want: result{Done: []string{"entries", "save", "vote", "apply"}, SavedUpTo: 1},
 		},
 		{
 			rule:      "[Persist] If the disk fails, the server does not respond",
-			diskFails: true,
-			want:      "send entries, save the state",
+			saveError: diskFull,
+			want:      result{Done: []string{"entries", "save"}, Error: diskFull},
 		},
 	}
 	for _, row := range rows {
 		example(t, row.rule, func(t *testing.T) {
-			n := &notebook{diskFails: row.diskFails}
-			s := newTestServer(state{})
-			s.send(2, message{AppendEntries: &appendEntries{}})
+			s := newTestServer(state{CurrentTerm: 1, Log: []int{1}})
+			s.savedUpTo = 0
+			s.commitIndex = 1
 			s.send(3, message{RequestVoteReply: &requestVoteReply{}})
-			s.replyToClient(netip.AddrPort{}, clientReply{Result: "ok"})
-			s.sendAhead(n)
+			s.send(2, message{AppendEntries: &appendEntries{}})
+			n := &notebook{saveError: row.saveError}
 			err := s.perform(n)
-			compare(t, fmt.Sprintf("the disk fails: %t", row.diskFails), strings.Join(n.done, ", "), row.want)
-			hasFailed := err != nil
-			if hasFailed != row.diskFails {
-				t.Errorf("perform returns the error %v", err)
-			}
+			got := result{Done: n.done, Error: err, Outbox: len(s.outbox), SavedUpTo: s.savedUpTo}
+			compare(t, "the outbox has a vote and entries, and entry 1 is new and committed", got, row.want)
 		})
 	}
 }
@@ -1441,7 +1487,9 @@ func TestPersist(t *testing.T) {
 			rule:  "[Persist] A leader writes its own entries, too",
 			given: state{Role: leader, CurrentTerm: 5, VotedFor: 1},
 			event: func(s *server) {
-				s.submit(netip.AddrPort{}, clientRequest{Client: "c2", Serial: 7, Command: "set y 1"})
+				if err := s.submit("c2 7 set y 1"); err != nil {
+					t.Error(err)
+				}
 			},
 			want: `term 5 vote 1 log ["5 c2 7 set y 1"]`,
 		},
@@ -1456,21 +1504,40 @@ func TestPersist(t *testing.T) {
 	}
 	for _, row := range rows {
 		example(t, row.rule, func(t *testing.T) {
-			name := filepath.Join(t.TempDir(), "server-1.log")
-			d, _ := openTestDisk(t, name)
 			s := newTestServer(row.given)
-			if err := d.save(s.persistentState); err != nil {
+			file := bytes.NewBufferString(lineOf(testHeader(1)))
+			d := newDisk(file, initialState())
+			if err := d.save(s.persistentState, 0); err != nil {
 				t.Fatal(err)
 			}
 			row.event(s)
-			if err := d.save(s.persistentState); err != nil {
+			if err := d.save(s.persistentState, s.savedUpTo); err != nil {
 				t.Fatal(err)
 			}
-			_, saved := openTestDisk(t, name)
+			saved, _, err := replay(file.String(), testHeader(1))
+			if err != nil {
+				t.Fatal(err)
+			}
 			compare(t, row.given.String(), stateText(saved), row.want)
-			compare(t, row.given.String()+"; what the disk knows of its file", d, newDisk(d.file, saved))
 		})
 	}
+}
+
+// TestNothingNew has a server that is idle. It must not write, or each heartbeat would cost a sync.
+func TestNothingNew(t *testing.T) {
+	h := newTestHost(newTestServer(state{CurrentTerm: 5, Log: []int{1}}), mailbox{})
+	var file bytes.Buffer
+	h.disk.file = &file
+	mustStep(t, h)
+	compare(t, "after its start, a server writes", file.String(), "")
+
+	h.server.receive(message{From: 2, Term: 6, AppendEntries: &appendEntries{
+		LeaderID: 2, PrevLogIndex: 1, PrevLogTerm: 1, Entries: entriesAfter(1, 6),
+	}})
+	mustStep(t, h)
+	mustStep(t, h)
+	want := lineOf("term 6 vote 0") + lineOf("entry 2 6 c1 2 set x 2")
+	compare(t, "after a new term, a new entry and two steps, it has written", file.String(), want)
 }
 
 // TestGuarantees gives a server messages that no other server may send.
@@ -1496,34 +1563,38 @@ func TestGuarantees(t *testing.T) {
 	}
 	for _, row := range rows {
 		example(t, row.rule, func(t *testing.T) {
-			s := newTestServer(row.given)
-			err := s.receiveChecked(message{From: 3, Term: 5, AppendEntries: row.event})
+			h := newTestHost(newTestServer(row.given), mailbox{})
+			err := h.receiveMessage(message{From: 3, Term: 5, AppendEntries: row.event})
 			compare(t, row.given.String(), fmt.Sprint(err), row.want)
 		})
 	}
 }
 
 // TestGuaranteesInBatch has two messages that wait for the same step. The first one commits an
-// entry, and the second one replaces it.
+// entry, and the second one replaces it. That must end the loop.
 func TestGuaranteesInBatch(t *testing.T) {
-	h := &host{server: newTestServer(state{CurrentTerm: 5}), datagrams: make(chan datagram, 2)}
-	h.datagrams <- datagram{Message: &message{From: 2, Term: 5, AppendEntries: &appendEntries{
-		LeaderID: 2, Entries: entriesAfter(0, 5), LeaderCommit: 1,
-	}}}
-	h.datagrams <- datagram{Message: &message{From: 3, Term: 6, AppendEntries: &appendEntries{
-		LeaderID: 3, Entries: entriesAfter(0, 6),
-	}}}
-	got := fmt.Sprint(h.takeInputs())
-	want := "entry 1 was replaced, but a committed entry is never replaced"
-	compare(t, "two leaders replace an entry within a step, and it was committed", got, want)
+	example(t, "Figure 3 holds after each message, and not only after a step", func(t *testing.T) {
+		h := newTestHost(newTestServer(state{CurrentTerm: 5}), mailbox{})
+		packets := make(chan packet, 2)
+		packets <- packet{datagram: datagram{Message: &message{From: 2, Term: 5, AppendEntries: &appendEntries{
+			LeaderID: 2, Entries: entriesAfter(0, 5), LeaderCommit: 1,
+		}}}}
+		packets <- packet{datagram: datagram{Message: &message{From: 3, Term: 6, AppendEntries: &appendEntries{
+			LeaderID: 3, Entries: entriesAfter(0, 6),
+		}}}}
+		got := fmt.Sprint(loop(h, nil, packets))
+		want := "entry 1 was replaced, but a committed entry is never replaced"
+		compare(t, "two leaders replace an entry within a step, and it was committed", got, want)
+	})
 }
 
 // ---- T9. Servers that talk to each other --------------------------------------------------------
 
-// group is servers that exchange messages. Their clocks stand still, unless a test lets time pass.
+// group is servers, and the network between them. Their clocks stand still, unless a test lets time pass.
 type group struct {
 	t        *testing.T
 	servers  map[int]*server
+	hosts    map[int]*host        // of these servers
 	isLost   func(m message) bool // if it is nil, no message gets lost
 	onSend   func(m message)      // if it is not nil, it sees each message, also those that get lost
 	underWay []message
@@ -1533,14 +1604,21 @@ type group struct {
 
 // newGroup makes followers of this term, with these logs.
 func newGroup(t *testing.T, term int, logs ...[]int) *group {
-	g := &group{t: t, servers: map[int]*server{}}
+	g := &group{t: t, servers: map[int]*server{}, hosts: map[int]*host{}}
 	for i, log := range logs {
-		id := i + 1
 		saved := persistentState{currentTerm: term, votedFor: none, log: entriesOf(log)}
-		random := rand.New(rand.NewPCG(uint64(id), 0)) // Equal timeouts would split every vote.
-		g.servers[id] = newServer(id, peersOf(id, len(logs)), saved, random)
+		g.start(i+1, len(logs), saved)
 	}
+	timer := limitTime(t.Name(), time.Minute)
+	t.Cleanup(func() { timer.Stop() })
 	return g
+}
+
+// start starts a server, as one of a group of this size.
+func (g *group) start(id, size int, saved persistentState) {
+	random := rand.New(rand.NewPCG(uint64(id), 0)) // Equal timeouts would split every vote.
+	g.servers[id] = newServer(id, peersOf(id, size), saved, random)
+	g.hosts[id] = newTestHost(g.servers[id], g)
 }
 
 // peersOf returns the other servers, in ascending order.
@@ -1557,25 +1635,29 @@ func peersOf(id, size int) []int {
 // deliver gives each server the messages that are on their way to it, and runs its step.
 func (g *group) deliver() {
 	g.t.Helper()
-	timer := limitTime(g.t.Name(), 20*time.Second)
-	defer timer.Stop()
 	arriving := g.underWay
 	g.underWay = nil
-	for id := 1; id <= len(g.servers); id++ {
-		s := g.servers[id]
-		for _, m := range arriving {
-			if m.To == id {
-				s.receive(m)
+	for id := 1; id <= len(g.hosts); id++ {
+		h := g.hosts[id]
+		for _, m := range messagesTo(id, arriving) {
+			if err := h.receiveMessage(m); err != nil {
+				g.t.Fatalf("S%d stops: %v", id, err)
 			}
 		}
-		stepInOrder(s)
-		if err := s.perform(g); err != nil {
-			g.t.Fatal(err)
-		}
+		mustStep(g.t, h)
 	}
 }
 
-// sendMessage and the next two make the group the environment of its servers.
+// send makes the group the network of its hosts.
+func (g *group) send(_ netip.AddrPort, d datagram) {
+	g.t.Helper()
+	if d.Message != nil {
+		g.sendMessage(*d.Message)
+	} else if d.ClientReply.Serial == g.serial {
+		g.answer = answerOf(*d.ClientReply)
+	}
+}
+
 func (g *group) sendMessage(m message) {
 	g.t.Helper()
 	if g.onSend != nil {
@@ -1589,17 +1671,6 @@ func (g *group) sendMessage(m message) {
 		g.t.Fatalf("S%d cannot read a message of S%d: %v", m.To, m.From, err)
 	}
 	g.underWay = append(g.underWay, arriving)
-}
-
-// save has nothing to do, since these servers do not crash.
-func (g *group) save(state persistentState) error {
-	return nil
-}
-
-func (g *group) sendReply(reply clientReply) {
-	if reply.Serial == g.serial {
-		g.answer = answerOf(reply)
-	}
 }
 
 // talk lets the servers exchange messages until they have nothing more to say.
@@ -1639,7 +1710,9 @@ func (g *group) elect(id int) {
 	for _, s := range g.servers {
 		s.now += maxElectionTimeout
 		s.electionAt += maxElectionTimeout
-		s.heartbeatAt += maxElectionTimeout
+		for _, p := range s.followers {
+			p.dueAt += maxElectionTimeout
+		}
 		if s.role != leader {
 			s.leaderID = none
 		}
@@ -1653,8 +1726,8 @@ func (g *group) submit(id int, command string) {
 	g.t.Helper()
 	g.serial++
 	g.answer = ""
-	client := netip.MustParseAddrPort("127.0.0.1:5000")
-	g.servers[id].submit(client, clientRequest{Client: "c9", Serial: g.serial, Command: command})
+	request := clientRequest{Client: "c9", Serial: g.serial, Command: command}
+	g.hosts[id].receiveRequest(testAddress(5000), request)
 }
 
 // expect compares the log and the commitIndex of a server.
@@ -1754,8 +1827,7 @@ func TestLostFile(t *testing.T) {
 		g.submit(1, "set x "+strings.Repeat("x", maxCommand-6))
 	}
 	g.talk()
-	random := rand.New(rand.NewPCG(2, 0))
-	g.servers[2] = newServer(2, peersOf(2, 3), firstState(), random)
+	g.start(2, 3, initialState())
 	g.pass(heartbeatInterval)
 	g.talk()
 	if got := g.servers[2].lastLogIndex(); got != g.servers[1].lastLogIndex() {
@@ -1790,7 +1862,7 @@ func TestStateMachine(t *testing.T) {
 		{"set n -9223372036854775808", "ok"},
 		{"incr n -1", "error: the sum does not fit into 64 bits"},
 	}
-	m := newStateMachine()
+	m := newStore()
 	for i, row := range rows {
 		got := answerOf(m.apply(clientRequest{Client: "c1", Serial: int64(i + 1), Command: row.command}))
 		if got != row.want {
@@ -1823,7 +1895,7 @@ func TestRepeats(t *testing.T) {
 		{rule: "each client has its own serials", client: "c2", serial: 1, want: "3", wantSerial: 1},
 		{rule: "serials may have gaps", client: "c2", serial: 9, want: "4", wantSerial: 9},
 	}
-	m := newStateMachine()
+	m := newStore()
 	for _, row := range rows {
 		reply := m.apply(clientRequest{Client: row.client, Serial: row.serial, Command: "incr n"})
 		if answerOf(reply) != row.want || reply.Serial != row.wantSerial {
@@ -1848,14 +1920,13 @@ func TestCheck(t *testing.T) {
 		{clientRequest{Client: "c1", Serial: 1, Command: "set x a\u3000b"}, ""},          // a wide space
 		{clientRequest{Client: "c1", Serial: 1, Command: "set x a\u2028b"}, "printable"}, // six bytes in JSON
 		{clientRequest{Client: "c1", Serial: 1, Command: "set x"}, "set needs KEY VALUE"},
-		{clientRequest{Client: "c1", Serial: 1, Command: "set x (none)"}, "there is no value"},
 		{clientRequest{Client: "c1", Serial: 1, Command: "get"}, "get needs KEY"},
 		{clientRequest{Client: "c1", Serial: 1, Command: "get x y"}, "get needs KEY"},
 		{clientRequest{Client: "c1", Serial: 1, Command: "del"}, "del needs KEY"},
 		{clientRequest{Client: "c1", Serial: 1, Command: "incr"}, "incr needs KEY"},
 		{clientRequest{Client: "c1", Serial: 1, Command: "incr x y"}, `"y" is not a number`},
-		{clientRequest{Client: "c1", Serial: 1, Command: "SET x 1"}, `"SET" is not a command`},
-		{clientRequest{Client: "c1", Serial: 1, Command: ""}, "is not a command"},
+		{clientRequest{Client: "c1", Serial: 1, Command: "SET x 1"}, `unknown command "SET"`},
+		{clientRequest{Client: "c1", Serial: 1, Command: ""}, "unknown command"},
 		{clientRequest{Client: "c1", Serial: 1, Command: "set x a\nb"}, "printable"},
 		{clientRequest{Client: "c1", Serial: 1, Command: "set x \x1b[A"}, "printable"},
 		{clientRequest{Client: "c1", Serial: 1, Command: "set x \xff"}, "printable"},
@@ -1903,7 +1974,7 @@ var testFile = []struct {
 func stateText(state persistentState) string {
 	log := []string{}
 	for i := 1; i < len(state.log); i++ {
-		log = append(log, state.log[i].text())
+		log = append(log, state.log[i].String())
 	}
 	return fmt.Sprintf("term %d vote %d log %q", state.currentTerm, state.votedFor, log)
 }
@@ -1969,7 +2040,7 @@ func TestWrongRecords(t *testing.T) {
 		{
 			problem: "a missing entry",
 			records: []string{testHeader(1), "term 1 vote 2", "entry 2 1 c1 2 set x 2"},
-			want:    "an entry before it is missing",
+			want:    "entry 2 cannot follow entry 0",
 		},
 		{
 			problem: "a missing term",
@@ -1984,7 +2055,7 @@ func TestWrongRecords(t *testing.T) {
 		{
 			problem: "an entry at index 0",
 			records: []string{testHeader(1), "term 1 vote 2", "entry 0 1 c1 1 set x 1"},
-			want:    "an entry before it is missing",
+			want:    "entry 0 cannot follow entry 0",
 		},
 		{
 			problem: "words that are no record",
@@ -1994,7 +2065,12 @@ func TestWrongRecords(t *testing.T) {
 		{
 			problem: "a term without a vote",
 			records: []string{testHeader(1), "term 1"},
-			want:    "a term needs a vote",
+			want:    "bad term or vote",
+		},
+		{
+			problem: "words after a vote",
+			records: []string{testHeader(1), "term 1 vote 2 3"},
+			want:    "bad term or vote",
 		},
 		{
 			problem: "a second vote in the same term",
@@ -2004,7 +2080,7 @@ func TestWrongRecords(t *testing.T) {
 		{
 			problem: "an entry without a command",
 			records: []string{testHeader(1), "term 1 vote 2", "entry 1 1 c1"},
-			want:    "is not an entry",
+			want:    "is not a request",
 		},
 	}
 	for _, row := range rows {
@@ -2020,21 +2096,19 @@ func TestWrongRecords(t *testing.T) {
 }
 
 // openTestDisk opens the file of S1, and closes it after the test. It also returns what the file
-// says.
+// holds.
 func openTestDisk(t *testing.T, name string) (*disk, persistentState) {
 	t.Helper()
-	d, state, err := openDisk(name, testHeader(1))
+	file, saved, err := openLog(name, testHeader(1))
 	if err != nil {
 		t.Fatal(err)
 	}
-	t.Cleanup(func() { closeDisk(t, d) })
-	return d, state
-}
-
-func closeDisk(t *testing.T, d *disk) {
-	if err := d.file.(*logFile).file.Close(); err != nil {
-		t.Error(err)
-	}
+	t.Cleanup(func() {
+		if err := file.Close(); err != nil {
+			t.Error(err)
+		}
+	})
+	return newDisk(file, saved), saved
 }
 
 // readFile returns what is in a file.
@@ -2050,14 +2124,14 @@ func readFile(t *testing.T, name string) string {
 // TestDisk lets a server write its records and die in the next write. Then the next one reads the
 // file, and goes on.
 func TestDisk(t *testing.T) {
-	name := filepath.Join(t.TempDir(), "data", "server-1.log")
+	name := filepath.Join(t.TempDir(), "server-1.log")
 	d, _ := openTestDisk(t, name) // This writes the header.
 	for _, row := range testFile[1:] {
-		if err := d.file.add([]byte(lineOf(row.record))); err != nil {
+		if _, err := io.WriteString(d.file, lineOf(row.record)); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if err := d.file.add([]byte("an unfinished l")); err != nil { // the crash
+	if _, err := io.WriteString(d.file, "an unfinished l"); err != nil { // the crash
 		t.Fatal(err)
 	}
 
@@ -2065,7 +2139,7 @@ func TestDisk(t *testing.T) {
 	compare(t, "after a crash", stateText(state), testFile[len(testFile)-1].state)
 	state.currentTerm = 3
 	state.log = entriesOf([]int{1, 3}) // Entry 2 is replaced.
-	if err := d.save(state); err != nil {
+	if err := d.save(state, 1); err != nil {
 		t.Fatal(err)
 	}
 
@@ -2084,45 +2158,15 @@ func TestSync(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer file.Close()
-	d := newDisk(&logFile{file: file}, firstState())
-	if err := d.save(stateWithVote(2)); !errors.Is(err, syscall.EINVAL) {
+	d := newDisk(&logFile{file: file}, initialState())
+	if err := d.save(stateWithVote(2), 0); !errors.Is(err, syscall.EINVAL) {
 		t.Errorf("a vote is saved without a sync; the error is %v", err)
 	}
 }
 
-// TestLostEnd has a log that loses its last entry, and gets no other one. By the rules, this never
-// happens, and a file cannot say it, so the state must not count as saved.
-func TestLostEnd(t *testing.T) {
-	d, _ := openTestDisk(t, filepath.Join(t.TempDir(), "server-1.log"))
-	if err := d.save(persistentState{currentTerm: 1, log: entriesOf([]int{1, 1})}); err != nil {
-		t.Fatal(err)
-	}
-	if err := d.save(persistentState{currentTerm: 1, log: entriesOf([]int{1})}); err == nil {
-		t.Error("entry 2 was removed from the log, and is still in the file")
-	}
-}
-
-// newTestHost returns S1 of three servers, with a port of its own.
-func newTestHost(t *testing.T, dir string) *host {
-	t.Helper()
-	addresses, err := parsePeers(freePeers(t, 3))
-	if err != nil {
-		t.Fatal(err)
-	}
-	h, err := newHost(options{id: 1, addresses: addresses, dir: dir})
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() {
-		h.conn.Close()
-		closeDisk(t, h.disk)
-	})
-	return h
-}
-
 // stateWithVote returns the state of a server that has voted in term 1.
 func stateWithVote(candidateID int) persistentState {
-	voted := firstState()
+	voted := initialState()
 	voted.currentTerm = 1
 	voted.votedFor = candidateID
 	return voted
@@ -2136,8 +2180,8 @@ func TestTwoWritersAtOnce(t *testing.T) {
 		first, _ := openTestDisk(t, name)
 		second, _ := openTestDisk(t, name)
 		results := make(chan error)
-		go func() { results <- first.save(stateWithVote(1)) }()
-		go func() { results <- second.save(stateWithVote(2)) }()
+		go func() { results <- first.save(stateWithVote(1), 0) }()
+		go func() { results <- second.save(stateWithVote(2), 0) }()
 		oneError := <-results
 		otherError := <-results
 		if oneError == nil && otherError == nil {
@@ -2163,7 +2207,7 @@ func TestMissingFile(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		if err := d.save(stateWithVote(2)); err == nil {
+		if err := d.save(stateWithVote(2), 0); err == nil {
 			t.Errorf("a server saves its vote in a file that nobody will find again; there is a copy: %t", hasCopy)
 		}
 	}
@@ -2186,29 +2230,40 @@ func TestPortions(t *testing.T) {
 	}
 }
 
-const maxOverIPv4 = 65507 // bytes of a datagram
-
 func testPortions(t *testing.T, number int, request clientRequest) {
 	t.Helper()
-	s := newTestServer(state{Role: leader, CurrentTerm: 5, VotedFor: 1})
+	s := newTestServer(state{Role: leader, CurrentTerm: math.MaxInt, VotedFor: 1})
 	for range number {
-		s.log = append(s.log, &entry{Term: 5, Request: request})
+		s.log = append(s.log, entry{Term: s.currentTerm, Command: request.String()})
 	}
-	out := takeStep(s)
-	if len(out.messages) != 2 {
-		t.Errorf("two followers get %d messages", len(out.messages))
+	messages := takeStep(s)
+	if len(messages) != 2 {
+		t.Errorf("two followers get %d messages", len(messages))
 	}
-	for _, m := range out.messages {
+	for _, m := range messages {
 		entries := len(m.AppendEntries.Entries)
 		if entries == 0 || entries == number {
 			t.Errorf("a message has %d of %d entries like %.80s; it should have some, but not all",
 				entries, number, request.Command)
 		}
-		if size := len(encode(datagram{Message: &m})); size > maxOverIPv4 {
+		if size := len(encode(datagram{Message: &m})); size > maxDatagram {
 			t.Errorf("%d entries like %.80s take %d bytes, and a datagram has %d",
-				entries, request.Command, size, maxOverIPv4)
+				entries, request.Command, size, maxDatagram)
 		}
 	}
+}
+
+// TestBatchIsCopy has a leader that is deposed while its message is still in the outbox. The new
+// leader replaces an entry, and the old message must not change with it.
+func TestBatchIsCopy(t *testing.T) {
+	s := newTestServer(state{Role: leader, CurrentTerm: 5, VotedFor: 1, Log: []int{5}})
+	s.followers[2].nextIndex = 1
+	messages := messagesTo(2, takeStep(s))
+	s.receive(message{From: 3, Term: 6, AppendEntries: &appendEntries{LeaderID: 3, Entries: entriesAfter(0, 6)}})
+	if len(messages) != 1 || messages[0].AppendEntries == nil {
+		t.Fatalf("S2 lacks an entry, and gets %d messages", len(messages))
+	}
+	compare(t, "the entries in the old message", termsOf(messages[0].AppendEntries.Entries), []int{5})
 }
 
 // TestDatagrams has datagrams of each kind. This is the form that other programs rely on.
@@ -2222,27 +2277,27 @@ func TestDatagrams(t *testing.T) {
 			datagram{Message: &message{From: 1, To: 2, Term: 3, RequestVote: &requestVote{
 				CandidateID: 1, LastLogIndex: 4, LastLogTerm: 2,
 			}}},
-			`{"message":{"From":1,"To":2,"Term":3,"RequestVote":{"CandidateID":1,"LastLogIndex":4,"LastLogTerm":2}}}`,
+			`{"message":{"from":1,"to":2,"term":3,"requestVote":{"candidateId":1,"lastLogIndex":4,"lastLogTerm":2}}}`,
 		},
 		{
 			datagram{Message: &message{From: 2, To: 1, Term: 3, RequestVoteReply: &requestVoteReply{
 				VoteGranted: true,
 			}}},
-			`{"message":{"From":2,"To":1,"Term":3,"RequestVoteReply":{"VoteGranted":true}}}`,
+			`{"message":{"from":2,"to":1,"term":3,"requestVoteReply":{"voteGranted":true}}}`,
 		},
 		{
 			datagram{Message: &message{From: 1, To: 2, Term: 3, AppendEntries: &appendEntries{
 				LeaderID: 1, PrevLogIndex: 4, PrevLogTerm: 2, LeaderCommit: 4,
-				Entries: []*entry{{Term: 3, Request: request}},
+				Entries: []entry{{Term: 3, Command: request.String()}},
 			}}},
-			`{"message":{"From":1,"To":2,"Term":3,"AppendEntries":{"LeaderID":1,"PrevLogIndex":4,"PrevLogTerm":2,` +
-				`"Entries":["3 c7 1 set x \"<&>\""],"LeaderCommit":4}}}`,
+			`{"message":{"from":1,"to":2,"term":3,"appendEntries":{"leaderId":1,"prevLogIndex":4,"prevLogTerm":2,` +
+				`"entries":["3 c7 1 set x \"<&>\""],"leaderCommit":4}}}`,
 		},
 		{
 			datagram{Message: &message{From: 2, To: 1, Term: 3, AppendEntriesReply: &appendEntriesReply{
 				Success: true, MatchIndex: 5,
 			}}},
-			`{"message":{"From":2,"To":1,"Term":3,"AppendEntriesReply":{"Success":true,"MatchIndex":5}}}`,
+			`{"message":{"from":2,"to":1,"term":3,"appendEntriesReply":{"success":true,"matchIndex":5}}}`,
 		},
 		{
 			datagram{ClientRequest: &request},
@@ -2255,10 +2310,9 @@ func TestDatagrams(t *testing.T) {
 		{
 			datagram{ClientReply: &clientReply{
 				Client: "c7", Serial: 1, Error: "not the leader", Leader: 2, Address: "127.0.0.1:9002",
-				NotLeader: true,
 			}},
 			`{"clientReply":{"client":"c7","serial":1,"error":"not the leader",` +
-				`"leader":2,"address":"127.0.0.1:9002","notLeader":true}}`,
+				`"leader":2,"address":"127.0.0.1:9002"}}`,
 		},
 	}
 	for _, row := range rows {
@@ -2277,20 +2331,48 @@ func TestDatagrams(t *testing.T) {
 	}
 }
 
-// TestHangingDisk has a follower whose disk hangs for a while, so that many ticks come before its
-// loop goes on.
+// TestHangingDisk has a loop that takes no ticks for a while, as if its disk hung. The ticks that
+// wait for it must be too few to start an election.
 func TestHangingDisk(t *testing.T) {
-	h := newTestHost(t, t.TempDir())
-	for range maxElectionTimeout {
-		h.addTick()
+	waiting := cap(startClock(time.Hour)) + 2 // One waits in the goroutine, and one in its ticker.
+	if heartbeatInterval+waiting >= minElectionTimeout {
+		t.Errorf("%d ticks can wait for the disk, which is enough for an election", waiting)
 	}
-	if err := h.takeInputs(); err != nil {
-		t.Fatal(err)
+}
+
+// counter is a handler that counts its inputs, and fails in its first step.
+type counter struct {
+	Ticks     int
+	Datagrams int
+}
+
+func (c *counter) tick() {
+	c.Ticks++
+}
+
+func (c *counter) receive(netip.AddrPort, datagram) error {
+	c.Datagrams++
+	return nil
+}
+
+func (c *counter) step() error {
+	return io.ErrShortWrite
+}
+
+// TestLoop has inputs that are waiting already. They must share one step, and its error must end
+// the loop.
+func TestLoop(t *testing.T) {
+	ticks := make(chan struct{}, 3)
+	packets := make(chan packet, 3)
+	for range 3 {
+		ticks <- struct{}{}
+		packets <- packet{}
 	}
-	takeStep(h.server)
-	if h.server.role != follower {
-		t.Error("ticks that have waited for the disk start an election")
+	var got counter
+	if err := loop(&got, ticks, packets); !errors.Is(err, io.ErrShortWrite) {
+		t.Errorf("the step fails, and the loop returns %v", err)
 	}
+	compare(t, "before the first step", got, counter{Ticks: 3, Datagrams: 3})
 }
 
 // ======== THE SIMULATOR ==========================================================================
@@ -2326,7 +2408,7 @@ type world struct {
 	agenda map[int][]func() // for each moment, what will happen then
 
 	nodes      []*node       // W2: the servers, in ascending order
-	network    network       // W3
+	weather    weather       // W3
 	cut        map[wire]bool // W3: the wires that are cut
 	clients    []*caller     // W4
 	lastValue  int           // W4: what a client has written last
@@ -2348,7 +2430,7 @@ func newWorld(seed int) *world {
 		past:   newPast(),
 	}
 	w.conditions = w.drawConditions()
-	w.network = w.drawNetwork()
+	w.weather = w.drawWeather()
 
 	sizes := []int{2, 3, 3, 3, 4, 5, 5, 5}
 	size := sizes[w.random.IntN(len(sizes))]
@@ -2404,25 +2486,23 @@ func (w *world) happens(percent int) bool {
 
 // ---- W2. Servers and their disks ----------------------------------------------------------------
 //
-// This is the host of chapter 9 in simulated time. While the disk is busy, inputs wait, and then
-// they share a step.
+// A node runs the host of chapter 9, with a simulated file and a simulated network. While the disk
+// is busy, inputs wait, and then they share a step.
 
-// node is a machine that runs a server, which it gives a disk and a network. Its file and the speed
-// of its clock outlive a crash.
+// node is a machine. Its file and the speed of its clock outlive a crash.
 type node struct {
 	world *world
 	id    int
 	peers []int           // the other servers, in ascending order
 	file  []byte          // what is safely on the disk
 	saved persistentState // the state to which the file leads
-	disk  *disk           // what raft.go has for the file
 
-	server      *server         // nil while no process runs
-	inbox       []func(*server) // what waits for the next step, as in the host
-	busyUntil   int             // the process waits for its disk until then
-	pausedUntil int             // the process stands still until then
-	tickLength  int             // how long a tick of its clock takes
-	seenCommit  int             // W6: the commitIndex that the judge saw the last time
+	host        *host    // nil while no process runs
+	inbox       []func() // what waits for the next step, as in the loop
+	busyUntil   int      // the process waits for its disk until then
+	pausedUntil int      // the process stands still until then
+	tickLength  int      // how long a tick of its clock takes
+	seen        seen     // W6: what the judge saw the last time
 }
 
 func newNode(w *world, id, size int) *node {
@@ -2431,109 +2511,114 @@ func newNode(w *world, id, size int) *node {
 		id:         id,
 		peers:      peersOf(id, size),
 		file:       []byte(lineOf(testHeader(id))),
-		saved:      firstState(),
+		saved:      initialState(),
 		tickLength: tickLength,
 	}
 }
 
 // start starts a process, unless one runs. The server gets back what is on the disk.
 func (w *world) start(n *node) {
-	if n.server != nil {
+	if n.host != nil {
 		return
 	}
-	state, size, err := replay(string(n.file), testHeader(n.id))
+	saved, size, err := replay(string(n.file), testHeader(n.id))
 	if err != nil {
 		w.fail("Persist", "S%d cannot read its file: %v", n.id, err)
 	}
-	n.file = n.file[:size] // an unfinished line is cut off
-	n.disk = newDisk(n, state)
+	n.file = n.file[:size] // An unfinished line is cut off.
 
-	random := rand.New(rand.NewPCG(w.random.Uint64(), 0))
-	n.server = newServer(n.id, n.peers, state, random)
-	n.seenCommit = 0
+	s := newServer(n.id, n.peers, saved, rand.New(rand.NewPCG(w.random.Uint64(), 0)))
 	if w.told {
-		n.server.narration = w
+		s.narrate = func(rule, format string, args ...any) {
+			w.say("%s", eventLine(s, rule, fmt.Sprintf(format, args...)))
+		}
 	}
+	n.host = newTestHost(s, n)
+	n.host.disk = newDisk(n, saved)
+	n.seen = seen{}
 	w.say("S%d starts", n.id)
-	w.runClock(n, n.server)
+	w.runClock(n, n.host)
 }
 
 // runClock lets a clock tick until the process ends.
-func (w *world) runClock(n *node, process *server) {
-	if n.server != process {
+func (w *world) runClock(n *node, process *host) {
+	if n.host != process {
 		return
 	}
 	if w.now >= n.pausedUntil { // A process that stands still does not learn what it misses.
-		w.deliver(n, func(s *server) { s.tick() })
+		n.inbox = append(n.inbox, process.tick)
+		w.turn(n)
 	}
 	w.after(n.tickLength, func() { w.runClock(n, process) })
 }
 
-func (w *world) deliver(n *node, input func(*server)) {
-	if n.server != nil {
-		n.inbox = append(n.inbox, input)
-		w.turn(n)
+// deliver gives a datagram to a node, if a process runs there.
+func (w *world) deliver(n *node, from netip.AddrPort, d datagram) {
+	if n.host == nil {
+		return
 	}
+	n.inbox = append(n.inbox, func() {
+		if err := n.host.receive(from, d); err != nil {
+			w.fail("Figure 3", "S%d stops: %v", n.id, err)
+		}
+		w.judge(n)
+	})
+	w.turn(n)
 }
 
 // turn is a turn of the loop in chapter 9, if the process is free and something waits.
 func (w *world) turn(n *node) {
-	free := w.now >= n.busyUntil && w.now >= n.pausedUntil
-	if !free || len(n.inbox) == 0 {
+	isFree := w.now >= n.busyUntil && w.now >= n.pausedUntil
+	if !isFree || len(n.inbox) == 0 {
 		return
 	}
-	if w.conditions.snapshots && w.happens(2) { // W7
-		any(n.server).(compacter).compact()
-	}
+	w.maybeCompact(n)
 	for _, input := range n.inbox {
-		input(n.server)
+		input()
 	}
 	n.inbox = nil
-	stepInOrder(n.server)
-	w.judgeStep(n)
-	n.server.sendAhead(n)
-	if err := n.server.perform(n); err != nil {
-		if !errors.Is(err, errDies) {
-			w.fail("Persist", "S%d cannot save its state: %v", n.id, err)
-		}
+	err := n.host.step()
+	if err != nil && !errors.Is(err, errDies) {
+		w.fail("Step", "S%d stops: %v", n.id, err)
+	}
+	w.judge(n)
+	if err != nil {
 		w.crash(n)
 		return
 	}
 	n.whenFree(func() { w.turn(n) })
 }
 
-// sendMessage sends a message at once, or when a write that has begun is finished.
-func (n *node) sendMessage(m message) {
-	n.world.judgeMessage(n, m)
-	arriving, err := overWire(m)
-	if err != nil {
-		n.world.fail("Messages", "S%d cannot read a message of S%d: %v", m.To, m.From, err)
+// send makes a node the network of its host. A datagram leaves at once, or when a write that has
+// begun is finished.
+func (n *node) send(to netip.AddrPort, d datagram) {
+	w := n.world
+	if d.ClientReply != nil {
+		n.whenFree(func() { w.answer(to, *d.ClientReply) })
+		return
 	}
-	n.whenFree(func() { n.world.send(arriving) })
-}
-
-func (n *node) sendReply(reply clientReply) {
-	n.whenFree(func() { n.world.answer(reply) })
-}
-
-func (n *node) save(state persistentState) error {
-	return n.disk.save(state)
+	w.judgeMessage(n, *d.Message)
+	m, err := overWire(*d.Message)
+	if err != nil {
+		w.fail("Messages", "S%d cannot read a message of S%d: %v", d.Message.To, n.id, err)
+	}
+	n.whenFree(func() { w.send(m) })
 }
 
 var errDies = errors.New("the process dies in the write")
 
-// add puts lines on the disk, which takes some time. Sometimes the process dies in the write, and
-// only some bytes are there.
-func (n *node) add(lines []byte) error {
+// Write makes a node the file of its host. A write takes some time. Sometimes the process dies in
+// it, and only some bytes are there.
+func (n *node) Write(lines []byte) (int, error) {
 	w := n.world
 	if w.stormy && w.happens(w.conditions.brokenWrites) {
 		written := w.random.IntN(len(lines))
 		n.addToFile(lines[:written])
-		return errDies
+		return written, errDies
 	}
 	n.addToFile(lines)
 	n.busyUntil = w.now + w.upTo(w.conditions.diskTime)
-	return nil
+	return len(lines), nil
 }
 
 func (n *node) addToFile(data []byte) {
@@ -2542,7 +2627,7 @@ func (n *node) addToFile(data []byte) {
 		if !strings.HasSuffix(line, "\n") {
 			return
 		}
-		if err := replayLine(&n.saved, line); err != nil {
+		if err := n.saved.replayLine(line); err != nil {
 			n.world.fail("Persist", "S%d writes %q: %v", n.id, line, err)
 		}
 	}
@@ -2554,9 +2639,9 @@ func (n *node) whenFree(do func()) {
 		do()
 		return
 	}
-	process := n.server
+	process := n.host
 	n.world.after(n.busyUntil-n.world.now, func() {
-		if n.server == process {
+		if n.host == process {
 			do()
 		}
 	})
@@ -2564,11 +2649,11 @@ func (n *node) whenFree(do func()) {
 
 // crash ends a process: somebody has killed it, the power is gone, or its disk has failed.
 func (w *world) crash(n *node) {
-	if n.server == nil {
+	if n.host == nil {
 		return
 	}
 	w.say("S%d dies", n.id)
-	n.server = nil
+	n.host = nil
 	n.inbox = nil
 	n.busyUntil = 0
 	n.pausedUntil = 0
@@ -2580,8 +2665,8 @@ func (w *world) crash(n *node) {
 // A datagram may get lost, arrive twice, or arrive so late that its sender changed its mind long
 // ago. Each wire leads in one direction, and can be cut alone.
 
-// network says what happens to datagrams.
-type network struct {
+// weather says what happens to datagrams.
+type weather struct {
 	lost      int // percent of the datagrams
 	doubled   int // percent
 	late      int // percent
@@ -2595,8 +2680,8 @@ type wire struct {
 	to   int
 }
 
-func (w *world) drawNetwork() network {
-	var n network
+func (w *world) drawWeather() weather {
+	var n weather
 	n.lost = w.random.IntN(30)
 	n.doubled = w.random.IntN(30)
 	n.late = w.random.IntN(20)
@@ -2607,17 +2692,17 @@ func (w *world) drawNetwork() network {
 
 // transmit delivers a datagram, more or less. What is on its way when the storm ends gets lost.
 func (w *world) transmit(deliver func()) {
-	if w.happens(w.network.lost) {
+	if w.happens(w.weather.lost) {
 		return
 	}
 	copies := 1
-	if w.happens(w.network.doubled) {
+	if w.happens(w.weather.doubled) {
 		copies = 2
 	}
 	sentInStorm := w.stormy
 	for range copies {
-		delay := w.network.delay
-		if w.happens(w.network.late) {
+		delay := w.weather.delay
+		if w.happens(w.weather.late) {
 			delay = 5 * electionTimeout
 		}
 		w.after(w.upTo(delay), func() {
@@ -2633,26 +2718,12 @@ func (w *world) send(m message) {
 	if w.cut[wire{m.From, m.To}] {
 		return
 	}
-	w.shorten(m)
-	receiver := w.nodes[m.To-1]
-	w.transmit(func() {
-		w.deliver(receiver, func(s *server) {
-			if err := s.receiveChecked(m); err != nil {
-				w.fail("Figure 3", "S%d stops: %v", s.id, err)
-			}
-		})
-	})
-}
-
-// shorten sometimes leaves out the last entries of a message, as if they had not fitted into the
-// datagram. A leader may send as few entries as it likes, and small steps lead into rare
-// situations.
-func (w *world) shorten(m message) {
-	request := m.AppendEntries
-	if request != nil && w.happens(w.network.shortened) {
-		size := w.random.IntN(len(request.Entries) + 1)
-		request.Entries = request.Entries[:size]
+	// Sometimes the last entries are left out, as if they had not fitted into the datagram. A leader
+	// may send as few entries as it likes, and small steps lead into rare situations.
+	if args := m.AppendEntries; args != nil && w.happens(w.weather.shortened) {
+		args.Entries = args.Entries[:w.random.IntN(len(args.Entries)+1)]
 	}
+	w.transmit(func() { w.deliver(w.nodes[m.To-1], testAddress(m.From), datagram{Message: &m}) })
 }
 
 // ---- W4. Clients --------------------------------------------------------------------------------
@@ -2682,7 +2753,7 @@ type call struct {
 func newCaller(number int) *caller {
 	return &caller{
 		name:    fmt.Sprintf("c%d", number),
-		address: netip.AddrPortFrom(netip.IPv6Loopback(), uint16(number)),
+		address: testAddress(5000 + number),
 		server:  1,
 		goal:    math.MaxInt,
 	}
@@ -2714,20 +2785,18 @@ func (w *world) ask(c *caller) {
 		Command: c.history[serial-1].command,
 	}
 	receiver := w.nodes[c.server-1]
-	w.transmit(func() {
-		w.deliver(receiver, func(s *server) { s.submit(c.address, request) })
-	})
+	w.transmit(func() { w.deliver(receiver, c.address, datagram{ClientRequest: &request}) })
 }
 
 // answer sends an answer to a client.
-func (w *world) answer(reply clientReply) {
+func (w *world) answer(to netip.AddrPort, reply clientReply) {
 	for _, c := range w.clients {
-		if c.address == reply.to {
+		if c.address == to {
 			w.transmit(func() { w.hear(c, reply) })
 			return
 		}
 	}
-	w.fail("Clients", "a reply goes to %v, and no client is there", reply.to)
+	w.fail("Clients", "a reply goes to %v, and no client is there", to)
 }
 
 // hear lets a client take an answer, unless it belongs to an earlier call.
@@ -2735,7 +2804,7 @@ func (w *world) hear(c *caller, reply clientReply) {
 	if !c.waiting || reply.Client != c.name || reply.Serial != int64(len(c.history)) {
 		return
 	}
-	if reply.NotLeader {
+	if reply.Error == errNotLeader.Error() {
 		if reply.Leader != none {
 			c.server = reply.Leader
 		}
@@ -2795,14 +2864,14 @@ func (w *world) drawConditions() conditions {
 	c.brokenWrites = w.random.IntN(4)
 	c.patience = w.upTo(electionTimeout) + tickLength
 	wantsSnapshots := w.happens(50) // It is drawn in any case, so that a seed means the same life.
-	_, canCompact := any(&server{}).(compacter)
+	_, canCompact := any(&host{}).(compacter)
 	c.snapshots = canCompact && wantsSnapshots
 	return c
 }
 
 // causeFault lets a fault happen, and plans the next one.
 func (w *world) causeFault() {
-	w.network = w.drawNetwork()
+	w.weather = w.drawWeather()
 	fault := w.conditions.faults[w.random.IntN(len(w.conditions.faults))]
 	fault(w.nodes[w.random.IntN(len(w.nodes))])
 	w.inStorm(w.upTo(w.conditions.faultPause), w.causeFault)
@@ -2810,7 +2879,7 @@ func (w *world) causeFault() {
 
 // pause stops a process, as soon as it has done what its last step wanted.
 func (w *world) pause(n *node) {
-	if n.server == nil {
+	if n.host == nil {
 		return
 	}
 	length := w.upTo(w.conditions.faultLength)
@@ -2826,19 +2895,19 @@ func (w *world) changeClock(n *node) {
 // divide divides the servers into two groups. One of them cannot hear the other one any more, and
 // often that is true for both.
 func (w *world) divide(n *node) {
-	group := []int{n.id}
+	side := []int{n.id}
 	var others []int
 	companions := w.random.IntN(len(n.peers))
 	for i, place := range w.random.Perm(len(n.peers)) {
 		if i < companions {
-			group = append(group, n.peers[place])
+			side = append(side, n.peers[place])
 		} else {
 			others = append(others, n.peers[place])
 		}
 	}
-	w.cutWires(others, group)
+	w.cutWires(others, side)
 	if w.happens(50) {
-		w.cutWires(group, others)
+		w.cutWires(side, others)
 	}
 }
 
@@ -2848,7 +2917,7 @@ func (w *world) cutWires(senders, receivers []int) {
 			w.cut[wire{from, to}] = true
 		}
 	}
-	w.say("%s cannot reach %s", serverNames(senders), serverNames(receivers))
+	w.say("the servers %v cannot reach %v", senders, receivers)
 	w.after(w.upTo(w.conditions.faultLength), w.mendWires)
 }
 
@@ -2863,19 +2932,19 @@ func (w *world) mendWires() {
 // ---- W6. What must always hold ------------------------------------------------------------------
 //
 // The judge sees everything, and remembers it when servers have forgotten it. It judges a server
-// after each step, before anybody else hears of it. What is in quotes comes from Figure 3.
+// after each datagram and each step, before anybody else hears of it. What is in quotes comes from Figure 3.
 
 // past is what the judge remembers.
 type past struct {
-	terms     map[int]*knownTerm    // by term
-	committed []committedEntry      // by index
-	machines  map[int]*stateMachine // by lastApplied
+	terms     map[int]*knownTerm // by term
+	committed []committedEntry   // by index
+	machines  map[int]*store     // by lastApplied
 }
 
 // knownTerm is what is known of a term that has a leader.
 type knownTerm struct {
 	leader     int
-	log        []*entry    // the leader's log, with all that it has added in this term
+	log        []entry     // the leader's log, with all that it has added in this term
 	matchIndex map[int]int // the leader's
 }
 
@@ -2887,9 +2956,9 @@ type committedEntry struct {
 
 func newPast() past {
 	return past{
-		terms:     map[int]*knownTerm{0: {log: firstState().log}}, // Entry 0 is in each log.
+		terms:     map[int]*knownTerm{0: {log: initialState().log}}, // Entry 0 is in each log.
 		committed: []committedEntry{{}},
-		machines:  map[int]*stateMachine{},
+		machines:  map[int]*store{},
 	}
 }
 
@@ -2901,9 +2970,17 @@ func (w *world) fail(property, format string, args ...any) {
 	panic(failure(property + ": " + fmt.Sprintf(format, args...)))
 }
 
-// judgeStep judges a server after a step.
-func (w *world) judgeStep(n *node) {
-	s := n.server
+// seen is what the judge has seen of a process. It looks closely only at what has changed since.
+type seen struct {
+	commitIndex  int
+	lastApplied  int
+	lastLogIndex int
+	lastLogTerm  int
+}
+
+// judge judges a server as it is now.
+func (w *world) judge(n *node) {
+	s := n.host.server
 	if s.currentTerm == n.saved.currentTerm && n.saved.votedFor != none && s.votedFor != n.saved.votedFor {
 		w.fail("Election Safety", "S%d has voted for S%d in term %d, and has forgotten it",
 			n.id, n.saved.votedFor, s.currentTerm)
@@ -2911,18 +2988,23 @@ func (w *world) judgeStep(n *node) {
 	if s.role == leader {
 		w.judgeElection(s)
 	}
-	if s.commitIndex < n.seenCommit {
-		w.fail("commitIndex", "that of S%d falls from %d to %d", n.id, n.seenCommit, s.commitIndex)
+	if s.commitIndex < n.seen.commitIndex {
+		w.fail("commitIndex", "that of S%d falls from %d to %d", n.id, n.seen.commitIndex, s.commitIndex)
 	}
-	if s.commitIndex > n.seenCommit {
-		w.judgeMachine(s)
+	if s.lastApplied > n.seen.lastApplied {
+		w.judgeMachine(n.host)
 	}
 	if !w.conditions.snapshots {
 		w.judgeLog(n)
 	} else if !slices.IsSorted(termsOf(s.log)) {
 		w.fail("Log Matching", "the terms in the log of S%d fall", s.id)
 	}
-	n.seenCommit = s.commitIndex
+	n.seen = seen{
+		commitIndex:  s.commitIndex,
+		lastApplied:  s.lastApplied,
+		lastLogIndex: s.lastLogIndex(),
+		lastLogTerm:  s.lastLogTerm(),
+	}
 }
 
 // judgeElection is about Election Safety: "at most one leader can be elected in a given term".
@@ -2938,17 +3020,18 @@ func (w *world) judgeElection(s *server) {
 
 // judgeMachine is about State Machine Safety. Servers that have applied the same entries have the
 // same values, and the same answers for the clients.
-func (w *world) judgeMachine(s *server) {
+func (w *world) judgeMachine(h *host) {
+	s := h.server
 	known, ok := w.past.machines[s.lastApplied]
 	if !ok {
-		w.past.machines[s.lastApplied] = &stateMachine{
-			values: maps.Clone(s.machine.values),
-			latest: maps.Clone(s.machine.latest),
+		w.past.machines[s.lastApplied] = &store{
+			values: maps.Clone(h.store.values),
+			latest: maps.Clone(h.store.latest),
 		}
 		return
 	}
-	sameValues := maps.Equal(s.machine.values, known.values)
-	sameAnswers := maps.Equal(s.machine.latest, known.latest)
+	sameValues := maps.Equal(h.store.values, known.values)
+	sameAnswers := maps.Equal(h.store.latest, known.latest)
 	if !sameValues || !sameAnswers {
 		w.fail("State Machine Safety", "after entry %d, S%d differs from what a server had before",
 			s.lastApplied, s.id)
@@ -2958,7 +3041,7 @@ func (w *world) judgeMachine(s *server) {
 // judgeMessage is about [Persist]: what a server says is still true after a crash. AppendEntries
 // may speak of entries that are not on the disk yet, but their term is.
 func (w *world) judgeMessage(n *node, m message) {
-	memory := n.server.persistentState
+	memory := n.host.server.persistentState
 	saved := n.saved
 	if m.AppendEntries != nil {
 		if m.Term > saved.currentTerm {
@@ -2986,14 +3069,20 @@ func summaryOf(p persistentState) string {
 // Most of what reads logs is here, since a server with snapshots (§7) does not have its whole log
 // any more. Snapshots are an exercise.
 
-// compacter is a server that can replace its old entries by a snapshot. The world tells it when.
+// compacter is a host that can replace its old entries by a snapshot. The world tells it when.
 type compacter interface {
 	compact()
 }
 
-// judgeLog judges the log of a server after a step, and what the server believes of other logs.
+func (w *world) maybeCompact(n *node) {
+	if c, ok := any(n.host).(compacter); ok && w.conditions.snapshots && w.happens(2) {
+		c.compact()
+	}
+}
+
+// judgeLog judges the log of a server, and what the server believes of other logs.
 func (w *world) judgeLog(n *node) {
-	s := n.server
+	s := n.host.server
 	if s.role == leader {
 		known := w.past.terms[s.currentTerm]
 		if known.log == nil {
@@ -3002,13 +3091,11 @@ func (w *world) judgeLog(n *node) {
 		}
 		w.judgeMatchIndex(s, known.matchIndex)
 	}
-	saved := n.saved.log
-	isSaved := len(saved) == len(s.log) && saved[len(saved)-1].Term == s.lastLogTerm()
-	if !isSaved {
+	if s.lastLogIndex() != n.seen.lastLogIndex || s.lastLogTerm() != n.seen.lastLogTerm {
 		w.judgeAppendOnly(s)
 		w.judgeLogMatching(s)
 	}
-	if s.commitIndex > n.seenCommit {
+	if s.commitIndex > n.seen.commitIndex {
 		w.judgeCommitted(s)
 	}
 }
@@ -3049,12 +3136,12 @@ func (w *world) judgeCommitted(s *server) {
 
 // holds reports whether a log has an entry of this term at index. By Log Matching, that is the same
 // entry in all logs.
-func holds(log []*entry, index, term int) bool {
+func holds(log []entry, index, term int) bool {
 	return index < len(log) && log[index].Term == term
 }
 
 // isUpToDate reports whether a candidate's log is at least as up-to-date as a voter's (§5.4.1).
-func isUpToDate(candidate, voter []*entry) bool {
+func isUpToDate(candidate, voter []entry) bool {
 	candidateTerm := candidate[len(candidate)-1].Term
 	voterTerm := voter[len(voter)-1].Term
 	if candidateTerm != voterTerm {
@@ -3083,18 +3170,9 @@ func (w *world) judgeLogMatching(s *server) {
 	term := s.lastLogTerm()
 	known, ok := w.past.terms[term]
 	if !ok {
-		saved := w.nodes[s.id-1].saved
-		if saved.currentTerm != term || saved.votedFor != s.id {
-			w.fail("Log Matching", "S%d has an entry of term %d, which nobody has led", s.id, term)
-		}
-		// With functions that you wrote, a server may win this term, make an entry and lose its
-		// office in the same step.
-		known = &knownTerm{leader: s.id, log: slices.Clone(s.log), matchIndex: map[int]int{}}
-		w.past.terms[term] = known
+		w.fail("Log Matching", "S%d has an entry of term %d, which nobody has led", s.id, term)
 	}
-	if s.id == known.leader && len(s.log) > len(known.log) {
-		// The leader decides what the log of its term is. (It may have lost its office in this
-		// step.)
+	if s.role == leader && s.currentTerm == term { // The leader decides what the log of its term is.
 		known.log = append(known.log, s.log[len(known.log):]...)
 	}
 	if !startsWith(known.log, s.log) {
@@ -3104,22 +3182,15 @@ func (w *world) judgeLogMatching(s *server) {
 }
 
 // startsWith reports whether a log begins with all entries of another one.
-func startsWith(log, beginning []*entry) bool {
-	if len(log) < len(beginning) {
-		return false
-	}
-	return slices.EqualFunc(log[:len(beginning)], beginning, isSameEntry)
-}
-
-func isSameEntry(a, b *entry) bool {
-	return *a == *b
+func startsWith(log, beginning []entry) bool {
+	return len(log) >= len(beginning) && slices.Equal(log[:len(beginning)], beginning)
 }
 
 // judgeMatchIndex is about what a leader believes of its followers. It never falls, and it is
 // certain: the follower knows of this term, and its disk has all these entries.
 func (w *world) judgeMatchIndex(s *server, known map[int]int) {
 	for _, peer := range s.peers {
-		match := s.matchIndex[peer]
+		match := s.followers[peer].matchIndex
 		if match < known[peer] {
 			w.fail("matchIndex", "S%d lowers that of S%d from %d to %d",
 				s.id, peer, known[peer], match)
@@ -3184,7 +3255,7 @@ func (w *world) endStorm() {
 	w.say("the storm is over")
 	w.stormy = false
 	w.mendWires()
-	w.network = network{delay: tickLength}
+	w.weather = weather{delay: tickLength}
 	w.conditions.diskTime = tickLength
 	w.conditions.patience = 5 * tickLength
 	minority := (len(w.nodes) - 1) / 2
@@ -3228,8 +3299,8 @@ func (w *world) mustHappen(what string, isTrue func() bool) {
 func (w *world) running() []*server {
 	var servers []*server
 	for _, n := range w.nodes {
-		if n.server != nil {
-			servers = append(servers, n.server)
+		if n.host != nil {
+			servers = append(servers, n.host.server)
 		}
 	}
 	return servers
@@ -3287,7 +3358,7 @@ type search struct {
 // order, and the value of x after them.
 type position struct {
 	placed [maxClients]int
-	value  string
+	value  int
 }
 
 func (w *world) judgeAnswers() {
@@ -3345,15 +3416,29 @@ func (s *search) succeeds(p position) bool {
 // single state machine would have given the same answer.
 func (s *search) place(p position, client int) (after position, possible bool) {
 	c := s.histories[client][p.placed[client]]
-	machine := newStateMachine()
-	if p.value != "" {
-		machine.values["x"] = p.value
-	}
-	result, err := machine.execute(c.command)
 	after = p // This is a copy, since placed is an array, and not a slice.
 	after.placed[client]++
-	after.value = machine.values["x"]
-	return after, err == nil && result == c.result
+	value, result := model(p.value, c.command)
+	after.value = value
+	return after, result == c.result
+}
+
+// model is what a single server does with x. It shares no code with the store that it judges. The
+// value 0 means that x has none, and no client writes that.
+func model(value int, command string) (after int, result string) {
+	if _, err := fmt.Sscanf(command, "set x %d", &after); err == nil {
+		return after, "ok"
+	}
+	switch {
+	case command == "incr x":
+		return value + 1, strconv.Itoa(value + 1)
+	case value == 0:
+		return 0, "(none)"
+	case command == "del x":
+		return 0, "ok"
+	default:
+		return value, strconv.Itoa(value)
+	}
 }
 
 // TestLinearizability judges the judge. In each row, every call comes from another client.
@@ -3444,7 +3529,7 @@ func TestSimulator(t *testing.T) {
 	story, secondErr := tellLife(seed)
 	fmt.Println(story)
 	if secondErr == nil {
-		t.Fatalf("%v\nthe second time, life %d does not fail; does a rule use random numbers that are not from s.random?", err, seed)
+		t.Fatalf("%v\nthe second time, life %d does not fail; does a rule range over a map, or use other random numbers than s.random?", err, seed)
 	}
 	t.Fatalf("%v\nplay this life again: go test -run TestSimulator -seed %d", err, seed)
 }
@@ -3496,7 +3581,7 @@ func TestSameSeed(t *testing.T) {
 		first, _ := tellLife(seed) // TestSimulator says so if a life fails.
 		second, _ := tellLife(seed)
 		if first != second {
-			t.Fatalf("seed %d leads to two different lives; does a rule use random numbers that are not from s.random?", seed)
+			t.Fatalf("seed %d leads to two different lives; does a rule range over a map, or use other random numbers than s.random?", seed)
 		}
 	}
 }
@@ -3512,12 +3597,6 @@ func (w *world) say(format string, args ...any) {
 	if w.told {
 		w.story = append(w.story, event{w.now, fmt.Sprintf(format, args...)})
 	}
-}
-
-// Write adds a line that a server has told.
-func (w *world) Write(line []byte) (int, error) {
-	w.say("%s", bytes.TrimSpace(line))
-	return len(line), nil
 }
 
 // forgetAfter takes back what happened after a moment.
@@ -3622,7 +3701,7 @@ type session struct {
 // newSession starts a new cluster of three servers.
 func newSession(t *testing.T) *session {
 	t.Helper()
-	return startSession(t, t.TempDir(), freePeers(t, 3))
+	return startSession(t, filepath.Join(t.TempDir(), "new", "data"), freePeers(t, 3))
 }
 
 // startSession starts a cluster, which may have files from an earlier session.
@@ -3674,7 +3753,7 @@ func (s *session) end() string {
 	return s.narration.String()
 }
 
-// expect types a line, and compares the first line of the answer.
+// expect types a line, and compares the answer.
 func (s *session) expect(line, want string) {
 	s.t.Helper()
 	process := s.console.Process
@@ -3683,12 +3762,14 @@ func (s *session) expect(line, want string) {
 	if _, err := fmt.Fprintln(s.input, line); err != nil {
 		s.t.Fatalf("%.100s: the console has ended (%v)", line, err)
 	}
-	answer, err := s.output.ReadString('\n')
-	if err != nil {
-		s.t.Fatalf("%.100s: there is no answer (%v)", line, err)
-	}
-	if got := strings.TrimSpace(answer); got != want {
-		s.t.Fatalf("%.100s\ngot  %s\nwant %s", line, got, want)
+	for _, wantLine := range strings.Split(want, "\n") {
+		answer, err := s.output.ReadString('\n')
+		if err != nil {
+			s.t.Fatalf("%.100s: there is no answer (%v)", line, err)
+		}
+		if got := strings.TrimSpace(answer); got != wantLine {
+			s.t.Fatalf("%.100s\ngot  %s\nwant %s", line, got, wantLine)
+		}
 	}
 }
 
@@ -3816,30 +3897,30 @@ func TestLines(t *testing.T) {
 		want string
 	}{
 		{"set x " + strings.Repeat("a", 100_000), "error: a command has at most 16384 bytes"},
-		{"set x \xff\xfe\x00", "error: a command is a line of printable text; for arrow keys, see NOTES.md"},
-		{"\x1b[A", "error: a command is a line of printable text; for arrow keys, see NOTES.md"},
-		{"hello", `error: "hello" is not a command for a server; see help`},
-		{"@2 hello", `error: "hello" is not a command for a server; see help`},
-		{"@2 kill 3", `error: "kill" is not a command for a server; see help`},
+		{"set x \xff\xfe\x00", `error: a command is printable text, and '\ufffd' is not`},
+		{"\x1b[A", "error: arrow keys do not work here; for line editing, use rlwrap go run ."},
+		{"hello", `error: unknown command "hello"; see help`},
+		{"@2 hello", `error: unknown command "hello"; see help`},
+		{"@2 kill 3", "error: this takes no @; name the servers after it"},
 		{"get", "error: get needs KEY, and nothing else"},
 		{"@4 get x", "error: there is no server 4"},
 		{"@2 get x", "error: not the leader"},
 		{"@1 timeout", "error: a leader has no election timeout"},
-		{"look here", "error: wrong number of arguments for look; see help"},
-		{"freeze now", "error: wrong number of arguments for freeze; see help"},
-		{"cut", "error: wrong number of arguments for cut; see help"},
+		{"look here", "error: look takes no argument"},
+		{"freeze now", "error: freeze takes no argument"},
+		{"cut", "error: cut needs one argument; see help"},
 		{"cut 2,x", `error: "x" is not the number of a server; type 2, or 2,3`},
 		{"@S1 heal", "ok"},
-		{"watch 3", "error: watch needs the level 0, 1 or 2"},
+		{"watch 3", "error: the level is 0, 1 or 2"},
 		{"tick x", "error: tick needs a number from 1 to 1000, or no argument"},
 		{"kill 9", "error: there is no server 9"},
-		{"kill 2,2", "error: server 2 is there twice"},
-		{"start 2", "error: server 2 runs already"},
+		{"kill 2,2", "error: server 2 is listed twice"},
+		{"start 2", "error: server 2 is running already"},
 		{"\n# a comment\nset x 1", "ok"},
 		{"  get   x  ", "1"},
 		{"set x 👩\u200d💻", "ok"}, // U+200D joins the two characters.
 		{"@1 set x " + strings.Repeat("a", maxCommand-len("set x ")), "ok"},
-		{"help", "set KEY VALUE    write; VALUE is the rest of the line"},
+		{"help", help},
 	}
 	for _, row := range rows {
 		s.expect(row.line, row.want)
@@ -3870,8 +3951,8 @@ func TestNarration(t *testing.T) {
 		{" t1 ", 8}, // Four lines are about the election, and four about the write.
 		{" t2 ", 1},
 		{" t3 ", 1},
-		{`S3 sends {"message":{"From":3,"To":1,"Term":2,"RequestVote":`, 0},
-		{`S3 sends {"message":{"From":3,"To":1,"Term":3,"RequestVote":`, 1},
+		{`S3 sends {"message":{"from":3,"to":1,"term":2,"requestVote":`, 0},
+		{`S3 sends {"message":{"from":3,"to":1,"term":3,"requestVote":`, 1},
 	}
 	for _, row := range rows {
 		if got := strings.Count(narration, row.text); got != row.times {
@@ -3908,7 +3989,7 @@ func TestClientsOfOtherPrograms(t *testing.T) {
 			name:   "a follower is asked",
 			server: 2,
 			sends:  `{"clientRequest":{"client":"c1","serial":2,"command":"incr n"}}`,
-			want:   `"error":"not the leader","leader":1,"address":"` + s.address(1) + `","notLeader":true}}`,
+			want:   `"error":"not the leader","leader":1,"address":"` + s.address(1) + `"}}`,
 		},
 	}
 	for _, row := range rows {
@@ -3966,9 +4047,9 @@ func TestStrangers(t *testing.T) {
 		"[]",
 		`{"clientRequest":null}`,
 		`{"clientRequest":{"client":1}}`,
-		`{"message":{"From":2,"To":1,"Term":99,"RequestVote":{"CandidateID":2}}}`, // not from the address of S2
-		`{"message":{"From":9,"To":1,"Term":99,"RequestVote":{"CandidateID":9}}}`,
-		`{"message":{"From":0,"To":1,"Term":99,"AppendEntries":{"LeaderID":0,"Entries":["1 c1 1 set x 1"]}}}`,
+		`{"message":{"from":2,"to":1,"term":99,"requestVote":{"candidateId":2}}}`, // not from the address of S2
+		`{"message":{"from":9,"to":1,"term":99,"requestVote":{"candidateId":9}}}`,
+		`{"message":{"from":0,"to":1,"term":99,"appendEntries":{"leaderId":0,"entries":["1 c1 1 set x 1"]}}}`,
 	} {
 		if _, err := io.WriteString(conn, text); err != nil {
 			t.Fatal(err)
@@ -3981,10 +4062,15 @@ func TestStrangers(t *testing.T) {
 	}
 }
 
+func newTestLab(s *server) *lab {
+	return newLab(newTestHost(s, mailbox{}), false, watchNothing)
+}
+
 // TestObey has commands for a server from its own machine, and from another one.
 func TestObey(t *testing.T) {
 	address := netip.MustParseAddrPort("192.0.2.1:9001")
-	h := &host{server: newTestServer(state{}), addresses: map[int]netip.AddrPort{1: address}}
+	l := newTestLab(newTestServer(state{}))
+	l.host.addresses[1] = address
 	rows := []struct {
 		from    string
 		command string
@@ -3996,7 +4082,7 @@ func TestObey(t *testing.T) {
 		{"192.0.2.2:5000", "peek x", "(none)"},
 	}
 	for _, row := range rows {
-		got, err := h.runExperiment(netip.MustParseAddrPort(row.from), row.command)
+		got, err := l.runControl(netip.MustParseAddrPort(row.from), row.command)
 		if err != nil {
 			got = "error: " + err.Error()
 		}
@@ -4004,28 +4090,23 @@ func TestObey(t *testing.T) {
 			t.Errorf("%s from %s\ngot  %s\nwant %s", row.command, row.from, got, row.want)
 		}
 	}
-	if !h.frozen {
+	if !l.frozen {
 		t.Error("freeze answers ok, and the clock does not stand still")
 	}
 }
 
-// TestCutBeforeMessage has two datagrams that wait for the same step: the command to cut S2 off,
-// and a message of S2. They must keep their order, so the message gets lost.
+// TestCutBeforeMessage has two datagrams that arrive together: the command to cut S2 off, and a
+// message of S2. They must keep their order, so the message gets lost.
 func TestCutBeforeMessage(t *testing.T) {
 	s := newTestServer(state{CurrentTerm: 5})
-	h := &host{
-		server:    s,
-		addresses: map[int]netip.AddrPort{1: {}, 2: {}, 3: {}},
-		datagrams: make(chan datagram, 2),
-		cut:       map[int]bool{},
-	}
-	h.datagrams <- datagram{
-		ClientRequest: &clientRequest{Command: "cut 2"},
-		sender:        netip.MustParseAddrPort("127.0.0.1:5000"),
-	}
-	h.datagrams <- datagram{Message: &message{From: 2, To: 1, Term: 5, RequestVote: &requestVote{CandidateID: 2}}}
-	if err := h.takeInputs(); err != nil {
-		t.Fatal(err)
+	l := newTestLab(s)
+	for _, d := range []datagram{
+		{ClientRequest: &clientRequest{Command: "cut 2"}},
+		{Message: &message{From: 2, To: 1, Term: 5, RequestVote: &requestVote{CandidateID: 2}}},
+	} {
+		if err := l.receive(testAddress(2), d); err != nil {
+			t.Fatal(err)
+		}
 	}
 	if s.votedFor != none {
 		t.Error("S2 is cut off, and still gets a vote")
@@ -4044,13 +4125,13 @@ func TestExitCodes(t *testing.T) {
 		{[]string{"-x"}, 2, "-h lists the flags"},
 		{[]string{"-n", "0"}, 2, "-n is a number from 1 to 9"},
 		{[]string{"-n", "10"}, 2, "-n is a number from 1 to 9"},
-		{[]string{"-id", "4"}, 2, "-id is one of 1,2,3"},
-		{[]string{"-id", "0"}, 2, "servers have numbers from 1 on"},
+		{[]string{"-id", "4"}, 2, "there is no server 4"},
+		{[]string{"-id", "0"}, 2, "servers are numbered from 1"},
 		{[]string{"-tick", "0"}, 2, "-tick is 1ms or more"},
-		{[]string{"-watch", "3"}, 2, "-watch is 0, 1 or 2"},
-		{[]string{"-peers", "127.0.0.1:9001"}, 2, "-peers needs 1=HOST:PORT"},
-		{[]string{"-peers", "0=127.0.0.1:1"}, 2, "-peers needs 1=HOST:PORT"},
-		{[]string{"-peers", "10=127.0.0.1:1"}, 2, "-peers needs 1=HOST:PORT"},
+		{[]string{"-watch", "3"}, 2, "the level is 0, 1 or 2"},
+		{[]string{"-peers", "127.0.0.1:9001"}, 2, "want N=HOST:PORT"},
+		{[]string{"-peers", "0=127.0.0.1:1"}, 2, "want N=HOST:PORT"},
+		{[]string{"-peers", "10=127.0.0.1:1"}, 2, "want N=HOST:PORT"},
 		{[]string{"-peers", "1=127.0.0.1:0"}, 2, "can send to"},
 		{[]string{"-peers", "1=0.0.0.0:9001"}, 2, "can send to"},
 		{[]string{"-peers", "1=127.0.0.1:1,1=127.0.0.1:2"}, 2, "twice"},
@@ -4058,11 +4139,11 @@ func TestExitCodes(t *testing.T) {
 		{[]string{"-peers", "1=127.0.1.1:1,2=192.0.2.2:1"}, 2, "cannot reach each other"},
 		{[]string{"-peers", "1=127.0.0.1:1,2=[::1]:1"}, 2, "cannot reach each other"},
 		{[]string{"-peers", peers, ""}, 2, "the command is empty"},
-		{[]string{"-peers", peers, "hello"}, 1, "is not a command"},
-		{[]string{"-id", ""}, 2, "servers have numbers from 1 on"},
+		{[]string{"-peers", peers, "hello"}, 1, "unknown command"},
+		{[]string{"-id", ""}, 2, "servers are numbered from 1"},
 		{[]string{"live", "-n", "5"}, 2, "flags come before it"},
-		{[]string{"live", "x"}, 2, "live needs nothing after it"},
-		{[]string{"-peers", peers, "kill", "1"}, 1, "where the whole cluster was started"},
+		{[]string{"live", "x"}, 2, "live takes no argument"},
+		{[]string{"-peers", peers, "kill", "1"}, 1, "the terminal that has started the cluster"},
 		{[]string{"-peers", peers, "look"}, 1, "no answer"},
 		{[]string{"-h"}, 0, "-peers"},
 	}
@@ -4122,7 +4203,7 @@ func TestSamePorts(t *testing.T) {
 	first := newSession(t)
 	folder := t.TempDir()
 	output, narration, code := runProgram(t, "look", "-peers", first.peers, "-dir", folder)
-	if code != 1 || output != "" || !strings.Contains(narration, "does it run already?") {
+	if code != 1 || output != "" || !strings.Contains(narration, "running already?") {
 		t.Errorf("got exit code %d, %s%s\nwant exit code 1, and the question whether it runs already", code, output, narration)
 	}
 	files, err := os.ReadDir(folder)
@@ -4142,28 +4223,38 @@ func TestSecondCluster(t *testing.T) {
 	second := startSession(t, first.folder, freePeers(t, 3))
 	first.expect("@1 timeout", "ok")
 	second.expect("@1 timeout", "error: no answer; a write may still happen")
-	second.expect("kill 1", "error: server 1 does not run")
+	second.expect("kill 1", "error: server 1 is not running")
 	first.expect("set x 1", "ok")
 	if narration := second.end(); !strings.Contains(narration, "error: S1 stops: somebody else writes to") {
 		t.Errorf("S1 of the second cluster does not say why it stops:\n%s", narration)
 	}
 }
 
+// viewOf returns what a server answers to look. That must fit into a datagram.
+func viewOf(t *testing.T, s *server) view {
+	t.Helper()
+	result, err := newTestLab(s).look("")
+	if err != nil {
+		t.Fatal(err)
+	}
+	if size := len(encode(datagram{ClientReply: &clientReply{Result: result}})); size > maxDatagram {
+		t.Errorf("the answer to look has %d bytes", size)
+	}
+	var v view
+	if err := json.Unmarshal([]byte(result), &v); err != nil {
+		t.Fatal(err)
+	}
+	return v
+}
+
 // TestDraw draws a leader, a follower that lacks an entry, and a server that does not answer.
 func TestDraw(t *testing.T) {
 	s1 := newTestServer(state{Role: leader, CurrentTerm: 2, VotedFor: 1, Log: []int{2, 2}, CommitIndex: 1})
-	s1.log[2].Request.Command = "set name Ada Lovelace"
-	s1.nextIndex = map[int]int{2: 2, 3: 1}
-	s1.matchIndex = map[int]int{2: 1, 3: 0}
+	s1.log[2].Command = "c1 2 set name Ada Lovelace"
+	s1.followers = map[int]*progress{2: {nextIndex: 2, matchIndex: 1}, 3: {nextIndex: 1}}
 	s2 := newTestServer(state{CurrentTerm: 2, VotedFor: 1, Log: []int{2}})
-	s2.id = 2
 	s2.electionAt = s2.now + 17
-	var answers []answer
-	for _, s := range []*server{s1, s2} {
-		result, err := (&host{server: s}).runExperiment(netip.AddrPort{}, "look")
-		answers = append(answers, newAnswer(s.id, result, err))
-	}
-	answers = append(answers, newAnswer(3, "", errUnreachable))
+	views := map[int]view{1: viewOf(t, s1), 2: viewOf(t, s2)}
 	want := `
               S1                   S2                   S3
 role          leader               follower             no answer
@@ -4176,7 +4267,7 @@ S1 matchIndex                      1                    0
 log           [committed] (not yet)
 1             [2 set x 1]          (2 set x 1)
 2             (2 set name Ada L..)`
-	if got := "\n" + draw(answers); got != want {
+	if got := "\n" + draw([]int{1, 2, 3}, views); got != want {
 		t.Errorf("got%s\nwant%s", got, want)
 	}
 }
@@ -4187,16 +4278,12 @@ func TestLongLog(t *testing.T) {
 	s := newTestServer(state{CurrentTerm: 1})
 	for range 1000 {
 		request := clientRequest{Client: "c1", Serial: 1, Command: "set x " + strings.Repeat("a", 10_000)}
-		s.log = append(s.log, &entry{Term: 1, Request: request})
+		s.log = append(s.log, entry{Term: 1, Command: request.String()})
 	}
-	result, err := (&host{server: s}).runExperiment(netip.AddrPort{}, "look")
-	if size := len(encode(datagram{ClientReply: &clientReply{Result: result}})); size > maxOverIPv4 {
-		t.Errorf("the answer to look has %d bytes", size)
-	}
-	picture := draw([]answer{newAnswer(1, result, err)})
+	picture := draw([]int{1}, map[int]view{1: viewOf(t, s)})
 	lines := strings.Split(picture, "\n")
-	if len(lines) != maxLines || !strings.HasPrefix(lines[maxLines-1], "1000 ") {
-		t.Errorf("want %d lines, and the last one with entry 1000; got\n%s", maxLines, picture)
+	if len(lines) != screenHeight || !strings.HasPrefix(lines[screenHeight-1], "1000 ") {
+		t.Errorf("want %d lines, and the last one with entry 1000; got\n%s", screenHeight, picture)
 	}
 }
 
@@ -4380,7 +4467,7 @@ func (g *group) hasFirstLeader() bool {
 // TestExercise1 is about a new command (chapter 7): cas KEY OLD NEW sets KEY to NEW if its value is
 // OLD. Otherwise the answer is an error, and nothing changes. NEW is the rest of the line.
 func TestExercise1(t *testing.T) {
-	runOnlyIfNamed(t, "Ex")
+	runOnlyIfNamed(t, "Exercise")
 	rows := []struct {
 		command string
 		want    string // how the answer begins
@@ -4397,12 +4484,12 @@ func TestExercise1(t *testing.T) {
 		{"cas y 1", "error: "},
 		{"get y", "(none)"},
 	}
-	m := newStateMachine()
+	m := newStore()
 	for i, row := range rows {
 		request := clientRequest{Client: "c1", Serial: int64(i + 1), Command: row.command}
 		var reply clientReply
 		if err := request.check(); err != nil { // A server does this before it takes a command.
-			reply = request.newReply("", err)
+			reply = newReply(request, "", err)
 		} else {
 			reply = m.apply(request)
 		}
@@ -4414,9 +4501,9 @@ func TestExercise1(t *testing.T) {
 
 // TestExercise2 is about a leader's first entry. Entries of earlier terms have to wait for an entry
 // of the leader's own term. That need not come from a client: an empty one is enough. (Append it
-// after nextIndex is set, or the followers miss it at first.)
+// after nextIndex is set, or the followers miss it at first. And parseRequest must accept it.)
 func TestExercise2(t *testing.T) {
-	runOnlyIfNamed(t, "Ex")
+	runOnlyIfNamed(t, "Exercise")
 	g := newGroup(t, 4, []int{1}, []int{1}, []int{1})
 	g.elect(1)
 	g.pass(100)
@@ -4428,8 +4515,8 @@ func TestExercise2(t *testing.T) {
 	if s.lastLogIndex() > 2 {
 		t.Fatalf("a leader needs one entry of its own, and it has the log %v: §8", termsOf(s.log[1:]))
 	}
-	if !maps.Equal(s.machine.values, map[string]string{"x": "1"}) {
-		t.Fatalf("an empty entry changes nothing, and the values are %v: §8", s.machine.values)
+	if values := g.hosts[1].store.values; !maps.Equal(values, table{"x": "1"}) {
+		t.Fatalf("an empty entry changes nothing, and the values are %v: §8", values)
 	}
 }
 
@@ -4438,7 +4525,7 @@ func TestExercise2(t *testing.T) {
 // it, a refusal must lead to the same as before. (The leader may have entries of the follower's
 // conflicting term, too. It must not skip those.)
 func TestExercise3(t *testing.T) {
-	runOnlyIfNamed(t, "Ex")
+	runOnlyIfNamed(t, "Exercise")
 	rows := []struct {
 		leaderLog   []int
 		followerLog []int
@@ -4482,7 +4569,7 @@ func TestExercise3(t *testing.T) {
 // follower behind it lacks many entries, and the leader sends it a large datagram again and again.
 // Later the path is mended.
 func TestExercise4(t *testing.T) {
-	runOnlyIfNamed(t, "Ex")
+	runOnlyIfNamed(t, "Exercise")
 	g := newGroup(t, 4, nil, nil, nil)
 	g.elect(1)
 	g.isLost = func(m message) bool {
@@ -4499,7 +4586,7 @@ func TestExercise4(t *testing.T) {
 	}
 	catchUp(g, "the path is mended")
 	if largest < maxDatagram/4 {
-		t.Fatal("the path is mended, and the leader still sends only small datagrams: firstThatFit in chapter 9")
+		t.Fatal("the path is mended, and the leader still sends only small datagrams: firstBatch in chapter 9")
 	}
 }
 
@@ -4515,11 +4602,11 @@ func catchUp(g *group, situation string) {
 	}
 	g.pass(5000)
 	if !g.hasFirstLeader() {
-		g.t.Fatalf("%s, and a follower believes that its leader is dead: firstThatFit in chapter 9", situation)
+		g.t.Fatalf("%s, and a follower believes that its leader is dead: firstBatch in chapter 9", situation)
 	}
 	if g.servers[2].lastLogIndex() < g.servers[1].lastLogIndex() {
 		g.t.Fatalf("%s, and after 5,000 ticks a follower still lacks some of 2,000 entries: "+
-			"firstThatFit in chapter 9", situation)
+			"firstBatch in chapter 9", situation)
 	}
 }
 
@@ -4528,7 +4615,7 @@ func catchUp(g *group, situation string) {
 // for an election timeout. (A refusal is an answer, too. A new leader may get many of them before
 // it knows where the logs are equal. And a server that is alone always leads.)
 func TestExercise5(t *testing.T) {
-	runOnlyIfNamed(t, "Ex")
+	runOnlyIfNamed(t, "Exercise")
 	alone := newGroup(t, 4, nil)
 	alone.elect(1)
 	alone.pass(100)
@@ -4565,7 +4652,7 @@ func TestExercise5(t *testing.T) {
 // does not want one, either. (The command timeout calls startElection, so it still deposes a
 // leader.)
 func TestExercise6(t *testing.T) {
-	runOnlyIfNamed(t, "Ex")
+	runOnlyIfNamed(t, "Exercise")
 	for ticks := 50; ticks < 100; ticks++ {
 		g := newGroup(t, 4, nil, nil, nil)
 		g.elect(1)
@@ -4594,7 +4681,7 @@ func TestExercise6(t *testing.T) {
 // exercise 2, a new leader does not know what is committed until it gets a write. So until then,
 // even a read needs an entry.) Think of late replies, too: a refusal by [AE1] confirms nothing.
 func TestExercise7(t *testing.T) {
-	runOnlyIfNamed(t, "Ex")
+	runOnlyIfNamed(t, "Exercise")
 	t.Run("ReadAndOldReply", testReadAndOldReply)
 	t.Run("ReadWithoutTicks", testReadWithoutTicks)
 	t.Run("ReadAndSecondTerm", testReadAndSecondTerm)
@@ -4692,10 +4779,9 @@ func testReadAndSecondTerm(t *testing.T) {
 	}
 }
 
-// TestExercise8 is about snapshots. A method compact() replaces all entries that a server has
-// applied by a snapshot. The simulator finds this method and calls it now and then. A real server
-// calls it when it likes (from the host, and not from step), but here its file must stay below a
-// megabyte.
+// TestExercise8 is about snapshots. A method compact() of the host replaces all entries that were
+// applied by a snapshot of the store. The simulator finds this method and calls it now and then. A
+// real server calls it when it likes, but here its file must stay below a megabyte.
 //
 // A snapshot has to be a line in the file, since the simulator saves nothing else. A crash may come
 // after each line, and no entry may be missing then. So the snapshot and the entries after it
@@ -4709,35 +4795,31 @@ func testReadAndSecondTerm(t *testing.T) {
 //
 // The log stays a slice of entries, and its first element may stand for all that came before. What
 // is in a snapshot is committed, so hasEntry must say yes to all of it. Late messages ask about it,
-// and receiveChecked does, too. The tests make states without new fields, so their zero values must
+// and receiveMessage does, too. The tests make states without new fields, so their zero values must
 // mean that there is no snapshot. The simulator may call compact() even if there is nothing to
 // replace.
 func TestExercise8(t *testing.T) {
-	runOnlyIfNamed(t, "Ex")
-	if _, ok := any(&server{}).(compacter); !ok {
-		t.Fatal("a server has no method compact(), and its log only grows: §7")
+	runOnlyIfNamed(t, "Exercise")
+	given := state{CurrentTerm: 1, Log: []int{1, 1, 1}, CommitIndex: 2}
+	s1 := newTestServer(given)
+	h := newTestHost(s1, mailbox{})
+	c, ok := any(h).(compacter)
+	if !ok {
+		t.Fatal("a host has no method compact(), and the log only grows: §7")
 	}
 
 	// S1 replaces two of its three entries by a snapshot, and crashes in the write.
-	given := state{CurrentTerm: 1, Log: []int{1, 1, 1}, CommitIndex: 2}
-	s1 := newTestServer(given)
-	name := filepath.Join(t.TempDir(), "server-1.log")
-	d, _ := openTestDisk(t, name)
-	if err := d.save(s1.persistentState); err != nil {
-		t.Fatal(err)
-	}
-	before := readFile(t, name)
-	any(s1).(compacter).compact()
-	if err := d.save(s1.persistentState); err != nil {
-		t.Fatal(err)
-	}
-	written := strings.TrimPrefix(readFile(t, name), before)
+	var file bytes.Buffer
+	h.disk.file = &file
+	c.compact()
+	mustStep(t, h)
+	written := file.String()
 	if written == "" {
 		t.Fatal("after compact(), there is nothing to write, so a crash loses the snapshot: §7")
 	}
 	saved := newTestServer(given).persistentState
 	for line := range strings.Lines(written) {
-		if err := replayLine(&saved, line); err != nil {
+		if err := saved.replayLine(line); err != nil {
 			t.Fatalf("the line %.80q in the file: %v", line, err)
 		}
 		s1.persistentState = saved

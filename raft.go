@@ -7,19 +7,18 @@
 // of an Understandable Consensus Algorithm", extended version). You may stop after that. Part II
 // adds a key-value store, a disk and UDP. Part III is a laboratory for the experiments in NOTES.md.
 //
-// A tag marks the line that carries out a rule of the figure:
+// A tag in a comment marks the line that carries out a rule of the figure:
 //
-//	[RV1] [RV2]           the numbered rules in the box RequestVote RPC
-//	[AE1] to [AE5]        the numbered rules in the box AppendEntries RPC
-//	[All1] [All2]         the bullets in the box Rules for Servers, counted under each heading:
-//	[Fol1] [Fol2]         All Servers, Followers, Candidates, Leaders
-//	[Cand1] to [Cand4]
-//	[Lead1] to [Lead4]
-//	[Persist]             "Updated on stable storage before responding to RPCs"
+//	[RV1] [RV2]          box RequestVote RPC, receiver implementation
+//	[AE1] to [AE5]       box AppendEntries RPC, receiver implementation
+//	[All1] [All2]        box Rules for Servers, the two bullets under All Servers
+//	[Fol1] [Fol2]        the two under Followers
+//	[Cand1] to [Cand4]   the four under Candidates
+//	[Lead1] to [Lead4]   the four under Leaders
+//	[Persist]            box State, "Updated on stable storage before responding to RPCs"
 //
-// The figure takes three things for granted, which a program has to spell out. A call is two
-// messages, and each of them may get lost, arrive late or arrive twice. Time is a counter of ticks.
-// And a change is on the disk only once the server has saved it.
+// The figure has calls that return results. Here, a call is two messages, and each of them may get
+// lost, arrive late or arrive twice. Time is a counter of ticks.
 package main
 
 import (
@@ -40,6 +39,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"reflect"
 	"runtime"
 	"slices"
 	"strconv"
@@ -87,35 +87,33 @@ type server struct {
 	commitIndex int // the highest index that is known to be committed
 	lastApplied int // the highest index that was applied to the state machine
 
-	// Volatile state on leaders, for each follower. It is reinitialized after an election.
+	// Volatile state on leaders: nextIndex and matchIndex for each follower.
 	followers map[int]*progress
 
-	// The rest is not in the figure.
-	id       int
-	peers    []int        // the other servers
-	role     role         // follower, candidate or leader
-	leaderID int          // the leader of currentTerm, or none if it is not known
-	votes    map[int]bool // on candidates, who has voted for this server
+	// The figure takes the remaining fields for granted.
+	id         int
+	peers      []int        // the other servers
+	role       role         // follower, candidate or leader
+	leaderID   int          // the leader of currentTerm, or none if it is not known
+	votes      map[int]bool // on candidates, who has voted for this server
+	now        int          // the current tick
+	electionAt int          // the tick at which the election timeout elapses
+	random     *rand.Rand   // draws the length of election timeouts
+	outbox     []message    // messages that have not been sent yet
+	savedUpTo  int          // entries after this index have not been saved yet
 
-	now        int        // the current tick
-	electionAt int        // the tick at which the election timeout elapses
-	random     *rand.Rand // for the length of election timeouts
-
-	outbox    []message // what has yet to be sent
-	savedUpTo int       // the log is on the disk up to this index
-
-	// narrate tells a person what happens. The rules work without it, so skip those lines.
+	// narrate tells a person what happens. You can skip the lines that call it.
 	narrate func(rule, format string, args ...any)
 }
 
-// progress is what a leader knows about one follower.
+// progress is what a leader knows about one follower. It is reinitialized after an election.
 type progress struct {
-	nextIndex  int // the next entry to send
-	matchIndex int // the highest entry that the follower is known to have; it only rises
+	nextIndex  int // the index of the next entry to send
+	matchIndex int // the highest index that the follower is known to have; it only rises
 
-	// These two are not in the figure. They decide when the follower gets a message.
-	sentUpTo int // the last entry in the latest message
-	dueAt    int // the tick at which the next message is due, even if nothing happens
+	// The figure takes these for granted, too.
+	heartbeatAt  int // the tick at which the next heartbeat is due
+	inFlightUpTo int // the follower was sent the entries up to this index
 }
 
 type role string
@@ -191,8 +189,8 @@ type appendEntries struct {
 	LeaderCommit int     `json:"leaderCommit"` // the leader's commitIndex
 }
 
-// appendEntriesReply has two numbers that the figure does not have. There, the leader knows which
-// call a result belongs to. Here, the reply itself has to say what it is about.
+// appendEntriesReply has two numbers that the figure does not have. A reply does not say which
+// request it answers, so MatchIndex says what it confirms. LastLogIndex speeds up a retry.
 type appendEntriesReply struct {
 	Success      bool `json:"success"`
 	MatchIndex   int  `json:"matchIndex,omitempty"`   // on success, the logs are equal up to here
@@ -201,13 +199,16 @@ type appendEntriesReply struct {
 
 // ---- 3. Inputs and steps ------------------------------------------------------------------------
 //
-// A server runs in one goroutine, and never waits for a reply. It repeats three things:
+// A server runs in one goroutine, and never waits for a reply. Its life is this loop:
 //
-//	tick, receive, submit    take the inputs that have arrived: time, messages, commands
-//	step                     start what is due, such as an election
-//	perform                  save the state, send the outbox, apply what is committed
+//	for {
+//		tick, receive, submit    // Take all inputs that have arrived: time, messages, commands.
+//		step                     // Start an election, or commit and replicate.
+//		perform                  // Save, send and apply (chapter 6).
+//	}
 //
-// Only perform touches the outside world. It ends chapter 6.
+// The rules only change fields and put messages into the outbox. The disk and the network are left
+// to perform.
 
 // tick lets one unit of time pass.
 func (s *server) tick() {
@@ -222,10 +223,10 @@ func (s *server) receive(m message) {
 	switch {
 	case m.RequestVote != nil:
 		reply := s.handleRequestVote(m)
-		s.send(m.From, message{RequestVoteReply: &reply}) // [Fol1]
+		s.enqueue(m.From, message{RequestVoteReply: &reply}) // [Fol1]
 	case m.AppendEntries != nil:
 		reply := s.handleAppendEntries(m)
-		s.send(m.From, message{AppendEntriesReply: &reply}) // [Fol1]
+		s.enqueue(m.From, message{AppendEntriesReply: &reply}) // [Fol1]
 	case m.RequestVoteReply != nil:
 		s.handleRequestVoteReply(m)
 	case m.AppendEntriesReply != nil:
@@ -248,7 +249,8 @@ func (s *server) enterTerm(term int) {
 
 var errNotLeader = errors.New("not the leader")
 
-// submit takes a command from a client. The client gets its answer when the command is applied.
+// submit takes a command from a client. The next step sends it to the followers, and the client
+// gets its answer when the command is applied.
 func (s *server) submit(command string) error {
 	if s.role != leader {
 		return errNotLeader
@@ -257,11 +259,12 @@ func (s *server) submit(command string) error {
 	return nil
 }
 
-// step carries out the rules that no single input sets off.
+// step checks the rules that depend on the state: is an election due, a commit, or a message?
 func (s *server) step() {
 	if s.role != leader && s.now >= s.electionAt { // [Fol2] [Cand4]
 		s.startElection()
 	}
+
 	if s.role == leader {
 		s.advanceCommitIndex()
 		for _, peer := range s.peers {
@@ -270,8 +273,8 @@ func (s *server) step() {
 	}
 }
 
-// send puts a message into the outbox.
-func (s *server) send(to int, m message) {
+// enqueue puts a message into the outbox.
+func (s *server) enqueue(to int, m message) {
 	m.From = s.id
 	m.To = to
 	m.Term = s.currentTerm
@@ -285,7 +288,7 @@ func (s *server) send(to int, m message) {
 // The winner also has every committed entry. Such an entry is on a majority, so one of the voters
 // has it. And nobody votes for a log that is less up-to-date than their own (the proof is §5.4.3).
 
-// These are numbers of ticks. With ticks of 10 ms, the election timeout is the paper's.
+// These are numbers of ticks. A tick takes 50 ms, so that a person can follow.
 const (
 	heartbeatInterval  = 5
 	minElectionTimeout = 15
@@ -309,14 +312,14 @@ func (s *server) startElection() {
 	s.votedFor = s.id
 	s.resetElectionTimeout()
 	for _, peer := range s.peers {
-		s.send(peer, message{RequestVote: &requestVote{
+		s.enqueue(peer, message{RequestVote: &requestVote{
 			CandidateID:  s.id,
 			LastLogIndex: s.lastLogIndex(),
 			LastLogTerm:  s.lastLogTerm(),
 		}})
 	}
 	s.narrate("Cand1", "election timeout: votes for itself and asks the others")
-	s.countVote(s.id)
+	s.countVote(s.id) // In a cluster of one, this wins the election.
 }
 
 // handleRequestVote is the receiver's side of RequestVote.
@@ -353,7 +356,10 @@ func (s *server) handleRequestVoteReply(m message) {
 	if s.role != candidate {
 		return // The election is over.
 	}
-	if m.RequestVoteReply.VoteGranted && m.Term == s.currentTerm { // A vote counts only in its term.
+	if m.Term < s.currentTerm {
+		return // The vote was for an earlier election.
+	}
+	if m.RequestVoteReply.VoteGranted {
 		s.countVote(m.From)
 	}
 }
@@ -374,9 +380,9 @@ func (s *server) becomeLeader() {
 	s.followers = map[int]*progress{}
 	for _, peer := range s.peers {
 		s.followers[peer] = &progress{
-			nextIndex:  s.lastLogIndex() + 1,
-			matchIndex: 0,
-			dueAt:      s.now, // [Lead1] The first heartbeat is due at once.
+			nextIndex:   s.lastLogIndex() + 1,
+			matchIndex:  0,
+			heartbeatAt: s.now, // [Lead1] The next step sends the first heartbeat.
 		}
 	}
 	s.narrate("Cand2", "wins with the votes of %s", serverNames(s.votes))
@@ -400,17 +406,18 @@ func (s *server) becomeLeader() {
 // One such entry is enough: if two logs have the same term at an index, they are equal up to there
 // (the Log Matching Property). The follower's own entry 4 conflicts, and is replaced.
 
-// replicate decides whether a follower gets a message now.
+// replicate sends a follower a message, if there is a reason to.
 func (s *server) replicate(peer int) {
 	p := s.followers[peer]
-	if s.now >= p.dueAt { // [Lead1] This is a heartbeat. It also repeats entries that got lost.
+
+	// A reply raises nextIndex past the entries that it confirms. Until then they are in flight, and
+	// the leader waits, or it would send them again in every step.
+	inFlight := p.nextIndex <= p.inFlightUpTo
+
+	switch {
+	case s.lastLogIndex() >= p.nextIndex && !inFlight: // [Lead3]
 		s.sendAppendEntries(peer)
-		return
-	}
-	if p.sentUpTo >= p.nextIndex {
-		return // Entry nextIndex was sent already, so the leader waits for the reply.
-	}
-	if s.lastLogIndex() >= p.nextIndex { // [Lead3]
+	case s.now >= p.heartbeatAt: // [Lead1] If entries got lost, the heartbeat has them again.
 		s.sendAppendEntries(peer)
 	}
 }
@@ -419,16 +426,16 @@ func (s *server) replicate(peer int) {
 func (s *server) sendAppendEntries(peer int) {
 	p := s.followers[peer]
 	prevLogIndex := p.nextIndex - 1
-	entries := firstBatch(s.log[p.nextIndex:]) // as many as fit into one message
-	s.send(peer, message{AppendEntries: &appendEntries{
+	entries := firstBatch(s.log[p.nextIndex:]) // a copy of as many as fit into one message
+	s.enqueue(peer, message{AppendEntries: &appendEntries{
 		LeaderID:     s.id,
 		PrevLogIndex: prevLogIndex,
 		PrevLogTerm:  s.log[prevLogIndex].Term,
 		Entries:      entries,
 		LeaderCommit: s.commitIndex,
 	}})
-	p.sentUpTo = prevLogIndex + len(entries)
-	p.dueAt = s.now + heartbeatInterval
+	p.inFlightUpTo = prevLogIndex + len(entries)
+	p.heartbeatAt = s.now + heartbeatInterval
 }
 
 // handleAppendEntries is the receiver's side of AppendEntries.
@@ -452,12 +459,12 @@ func (s *server) handleAppendEntries(m message) appendEntriesReply {
 
 	s.storeEntries(args.PrevLogIndex+1, args.Entries) // [AE3] [AE4]
 
-	// This log now matches the leader's up to lastNewIndex. If it goes on after that, those entries
-	// may still conflict, so they must not be committed.
+	// The log matches the leader's up to lastNewIndex. Entries after that may still conflict, so they
+	// must not be committed. And a late message, which ends early, must not lower commitIndex.
 	lastNewIndex := args.PrevLogIndex + len(args.Entries)
-	if args.LeaderCommit > s.commitIndex { // [AE5]
-		committed := min(args.LeaderCommit, lastNewIndex)
-		s.commitIndex = max(s.commitIndex, committed) // A late message must not lower it.
+	committed := min(args.LeaderCommit, lastNewIndex)
+	if committed > s.commitIndex { // [AE5]
+		s.commitIndex = committed
 	}
 	return appendEntriesReply{Success: true, MatchIndex: lastNewIndex}
 }
@@ -467,29 +474,30 @@ func (s *server) hasEntry(index, term int) bool {
 	return index <= s.lastLogIndex() && s.log[index].Term == term
 }
 
-// storeEntries puts the leader's entries into the log, from firstIndex on. Only a conflict deletes
-// anything: a late message may end earlier than the log, and then the rest of the log must stay.
-func (s *server) storeEntries(firstIndex int, entries []entry) {
-	for i, e := range entries {
-		index := firstIndex + i
-		if s.hasEntry(index, e.Term) {
-			continue // An earlier message brought this entry.
-		}
-		if index <= s.lastLogIndex() { // [AE3] The index is the same, but the term is not.
-			s.log = s.log[:index]
-			s.savedUpTo = min(s.savedUpTo, index-1)
-			s.narrate("AE3", "deletes entry %d, which conflicts, and all after it", index)
-		}
-		s.log = append(s.log, entries[i:]...) // [AE4] This entry and the rest are new.
-		s.narrate("AE4", "stores the entries up to %d", s.lastLogIndex())
-		return
+// storeEntries puts the leader's entries into the log, from this index on.
+func (s *server) storeEntries(index int, entries []entry) {
+	for len(entries) > 0 && s.hasEntry(index, entries[0].Term) {
+		entries = entries[1:] // An earlier message has brought this one.
+		index++
 	}
+	if len(entries) == 0 {
+		return // Nothing is deleted. A late message may end earlier than the log.
+	}
+
+	if index <= s.lastLogIndex() { // [AE3] The log has this index, but with another term.
+		s.log = s.log[:index]
+		s.savedUpTo = min(s.savedUpTo, index-1) // The disk has the deleted entries, too.
+		s.narrate("AE3", "deletes entry %d, which conflicts, and all after it", index)
+	}
+
+	s.log = append(s.log, entries...) // [AE4]
+	s.narrate("AE4", "stores the entries up to %d", s.lastLogIndex())
 }
 
 // handleAppendEntriesReply is the leader's side of AppendEntries.
 func (s *server) handleAppendEntriesReply(m message) {
-	if s.role != leader || m.Term != s.currentTerm {
-		return // That leadership is over.
+	if s.role != leader || m.Term < s.currentTerm {
+		return // The reply is for an earlier leadership.
 	}
 	reply := m.AppendEntriesReply
 	p := s.followers[m.From]
@@ -499,13 +507,12 @@ func (s *server) handleAppendEntriesReply(m message) {
 		return
 	}
 
-	// [Lead3] The leader decrements nextIndex and retries. If the follower's log is much shorter,
-	// it jumps to the end of that log. Going back too far is safe, and only sends more entries.
-	if p.nextIndex > 1 {
-		p.nextIndex--
-	}
-	p.nextIndex = min(p.nextIndex, reply.LastLogIndex+1)
-	p.dueAt = s.now
+	// [Lead3] The leader goes back by one entry, or at once to the end of a shorter log. It believes
+	// this even below matchIndex, so that a follower whose file has lost its end is repaired. Going
+	// back too far is safe: it only sends entries again.
+	next := min(p.nextIndex-1, reply.LastLogIndex+1)
+	p.nextIndex = max(next, 1)
+	p.inFlightUpTo = 0 // Nothing is in flight now, so the next step retries.
 }
 
 // ---- 6. Commit, save and apply (§5.3, §5.4.2) ---------------------------------------------------
@@ -538,7 +545,8 @@ func (s *server) advanceCommitIndex() {
 	}
 }
 
-// isOnMajority reports whether a majority stores the entry at this index.
+// isOnMajority reports whether a majority stores the entry at this index. The leader can count its
+// own copy, since perform saves that before the commit has any effect.
 func (s *server) isOnMajority(index int) bool {
 	copies := 1 // the leader's own
 	for _, peer := range s.peers {
@@ -551,28 +559,29 @@ func (s *server) isOnMajority(index int) bool {
 
 // An environment is the world outside the rules: a disk, a network and a state machine.
 type environment interface {
-	// save returns when the state is on the disk. The log is there already up to savedUpTo.
+	// save writes the term, the vote, and the entries after savedUpTo. It waits for the disk.
 	save(state persistentState, savedUpTo int) error
 
-	// transmit sends a message, which may or may not arrive.
-	transmit(m message)
+	// send sends a message, which may or may not arrive.
+	send(m message)
 
-	// apply runs a command in the state machine, and answers its client if that is waiting here.
+	// apply runs a command in the state machine, and responds to the client that waits for it.
 	apply(command string) error
 }
 
 // perform carries out what the rules have decided. After an error, the server must stop.
 //
-// A vote, a reply to the leader and an answer to a client are promises. They have to hold even
-// after a crash, so they wait for the disk. AppendEntries promises nothing. It leaves first, and the
-// followers write while the leader does.
+// A vote, a reply to the leader and a response to a client are promises. They must hold even after a
+// crash, so they wait for the disk. AppendEntries promises nothing, so it leaves at once, and all
+// servers write at the same time. (If the leader crashes before its own write, the followers merely
+// have entries that are not committed.)
 func (s *server) perform(env environment) error {
-	var afterSave []message
+	var promises []message
 	for _, m := range s.outbox {
 		if m.AppendEntries != nil {
-			env.transmit(m)
+			env.send(m)
 		} else {
-			afterSave = append(afterSave, m)
+			promises = append(promises, m)
 		}
 	}
 	s.outbox = nil
@@ -582,13 +591,18 @@ func (s *server) perform(env environment) error {
 	}
 	s.savedUpTo = s.lastLogIndex()
 
-	for _, m := range afterSave {
-		env.transmit(m)
+	for _, m := range promises {
+		env.send(m)
 	}
+	return s.applyCommitted(env)
+}
 
+// applyCommitted gives the state machine each committed command once, in the order of the log.
+func (s *server) applyCommitted(env environment) error {
 	for s.commitIndex > s.lastApplied { // [All1]
 		s.lastApplied++
-		if err := env.apply(s.log[s.lastApplied].Command); err != nil { // [Lead2] This responds.
+		command := s.log[s.lastApplied].Command
+		if err := env.apply(command); err != nil { // [Lead2] The client gets its response here.
 			return err
 		}
 	}
@@ -601,17 +615,21 @@ func (s *server) perform(env environment) error {
 
 // ======== PART II: THE SERVER ====================================================================
 //
-// This part is the environment that perform needs: a state machine, a disk and a network. A host,
-// in chapter 9, connects the three to the rules.
+// This part is the environment that perform needs. A host owns the pieces, and connects them:
+//
+//	ticks, datagrams --> loop --> host --> server     the rules          Part I
+//	                                   --> store      keys and values    chapter 7
+//	                                   --> disk       a file of records  chapter 8
+//	                                   --> network    JSON over UDP      chapter 9
 
 // ---- 7. The state machine (§8) ------------------------------------------------------------------
 //
 // The state machine is a key-value store. Every command goes through the log, even get. Otherwise a
 // leader that was deposed, and does not know it yet, could answer with an old value.
 //
-// A client that gets no answer sends its request again, so the log may have a request twice. To
-// carry it out only once, the store remembers its latest reply to each client. That is enough,
-// since a client has only one request open at a time.
+// A client that gets no answer sends its request again (as askLeader in chapter 11 does). So the log
+// may have a request twice. To carry it out only once, the store remembers its latest reply to each
+// client. That is enough, since a client has only one request open at a time.
 
 // A clientRequest is a command from a client.
 type clientRequest struct {
@@ -630,6 +648,8 @@ type clientReply struct {
 	// A server that is not the leader says who is, if it knows.
 	Leader  int    `json:"leader,omitempty"`
 	Address string `json:"address,omitempty"`
+
+	View *view `json:"view,omitempty"` // only for the picture of Part III
 }
 
 // newReply returns the reply to a request.
@@ -640,17 +660,29 @@ func newReply(request clientRequest, result string, err error) clientReply {
 	return clientReply{Client: request.Client, Serial: request.Serial, Result: result}
 }
 
-// String returns the request as the log has it, such as "c6dec 5 set x 1". To Raft, this whole
-// text is the command.
+// outcome is the reverse of newReply. The protocol has one error after which a client should ask
+// elsewhere, and it fixes the text of that error.
+func (r clientReply) outcome() (result string, err error) {
+	switch r.Error {
+	case "":
+		return r.Result, nil
+	case errNotLeader.Error():
+		return "", errNotLeader
+	default:
+		return "", errors.New(r.Error)
+	}
+}
+
+// String returns the request as a log entry holds it, such as "c6dec 5 set x 1".
 func (r clientRequest) String() string {
 	return r.Client + " " + strconv.FormatInt(r.Serial, 10) + " " + r.Command
 }
 
 // parseRequest is the reverse of String.
 func parseRequest(text string) (clientRequest, error) {
-	client, rest, _ := strings.Cut(text, " ")
-	serialText, command, ok := strings.Cut(rest, " ")
-	if !ok {
+	client, rest, hasSerial := strings.Cut(text, " ")
+	serialText, command, hasCommand := strings.Cut(rest, " ")
+	if !hasSerial || !hasCommand {
 		return clientRequest{}, fmt.Errorf("%.40q is not a request", text)
 	}
 	serial, err := strconv.ParseInt(serialText, 10, 64)
@@ -662,46 +694,108 @@ func parseRequest(text string) (clientRequest, error) {
 
 // A store is the state machine.
 type store struct {
-	values table
+	values map[string]string
 	latest map[string]clientReply // for each client, the reply to its highest serial
 }
 
 func newStore() *store {
-	return &store{values: table{}, latest: map[string]clientReply{}}
+	return &store{values: map[string]string{}, latest: map[string]clientReply{}}
 }
 
-// apply carries out a request, unless it is a repeat, and returns the latest reply to its client.
-func (st *store) apply(request clientRequest) clientReply {
-	latest, ok := st.latest[request.Client]
-	if ok && request.Serial <= latest.Serial {
-		return latest
+// apply carries out a request, and returns the reply. A repeat gets the same reply as before. For a
+// request that a later one has overtaken, there is no reply any more, and ok is false.
+func (st *store) apply(request clientRequest) (reply clientReply, ok bool) {
+	latest, isKnown := st.latest[request.Client]
+	if isKnown && request.Serial < latest.Serial {
+		return clientReply{}, false
 	}
-	result, err := st.values.execute(request.Command)
-	reply := newReply(request, result, err)
+	if isKnown && request.Serial == latest.Serial {
+		return latest, true
+	}
+	result, err := st.execute(request.Command)
+	reply = newReply(request, result, err)
 	st.latest[request.Client] = reply
-	return reply
+	return reply, true
 }
 
-// A table holds the keys and their values.
-type table map[string]string
-
-// noValue is the result for a key that is not in the table.
+// noValue is the result for a missing key. (A value with this very text looks the same.)
 const noValue = "(none)"
 
-// execute runs a command. If it returns an error, it has changed nothing.
-func (t table) execute(command string) (string, error) {
+// execute runs a command. If it returns an error, it has changed nothing. A new command needs a case
+// here, a case in parseOperation, and a line in the console's help.
+func (st *store) execute(command string) (string, error) {
 	op, err := parseOperation(command)
 	if err != nil {
 		return "", err
 	}
-	return op.run(t)
+	switch op.kind {
+	case opSet:
+		st.values[op.key] = op.value
+		return "ok", nil
+	case opGet:
+		return st.get(op.key), nil
+	case opDel:
+		return st.del(op.key), nil
+	case opIncr:
+		return st.incr(op.key, op.amount)
+	default:
+		return "", fmt.Errorf("%.40q is not implemented", command)
+	}
 }
 
-// An operation is a parsed command. A new command needs a type with this method, a case in
-// parseOperation, and a line in the console's help.
-type operation interface {
-	run(t table) (result string, err error)
+func (st *store) get(key string) string {
+	value, ok := st.values[key]
+	if !ok {
+		return noValue
+	}
+	return value
 }
+
+func (st *store) del(key string) string {
+	if _, ok := st.values[key]; !ok {
+		return noValue
+	}
+	delete(st.values, key)
+	return "ok"
+}
+
+func (st *store) incr(key string, amount int64) (string, error) {
+	value, ok := st.values[key]
+	if !ok {
+		value = "0"
+	}
+	number, err := strconv.ParseInt(value, 10, 64)
+	if err != nil {
+		return "", fmt.Errorf("%.40s is %.40q, not a number", key, value)
+	}
+	tooLarge := amount > 0 && number > math.MaxInt64-amount
+	tooSmall := amount < 0 && number < math.MinInt64-amount
+	if tooLarge || tooSmall {
+		return "", errors.New("the sum does not fit into 64 bits")
+	}
+	sum := strconv.FormatInt(number+amount, 10)
+	st.values[key] = sum
+	return sum, nil
+}
+
+// The rest of this chapter parses and checks what clients send.
+
+// An operation is a parsed command.
+type operation struct {
+	kind   opKind
+	key    string
+	value  string // for opSet
+	amount int64  // for opIncr
+}
+
+type opKind int
+
+const (
+	opSet opKind = iota
+	opGet
+	opDel
+	opIncr
+)
 
 func parseOperation(command string) (operation, error) {
 	verb, rest := firstWord(command)
@@ -709,33 +803,33 @@ func parseOperation(command string) (operation, error) {
 	switch verb {
 	case "set":
 		if argument == "" {
-			return nil, errors.New("set needs KEY VALUE")
+			return operation{}, errors.New("set needs KEY VALUE")
 		}
-		return setOp{key: key, value: argument}, nil
+		return operation{kind: opSet, key: key, value: argument}, nil
 	case "get":
 		if key == "" || argument != "" {
-			return nil, errors.New("get needs KEY, and nothing else")
+			return operation{}, errors.New("get needs KEY, and nothing else")
 		}
-		return getOp{key: key}, nil
+		return operation{kind: opGet, key: key}, nil
 	case "del":
 		if key == "" || argument != "" {
-			return nil, errors.New("del needs KEY, and nothing else")
+			return operation{}, errors.New("del needs KEY, and nothing else")
 		}
-		return delOp{key: key}, nil
+		return operation{kind: opDel, key: key}, nil
 	case "incr":
 		if key == "" {
-			return nil, errors.New("incr needs KEY [N]")
+			return operation{}, errors.New("incr needs KEY [N]")
 		}
 		if argument == "" {
-			return incrOp{key: key, amount: 1}, nil
+			return operation{kind: opIncr, key: key, amount: 1}, nil
 		}
 		amount, err := strconv.ParseInt(argument, 10, 64)
 		if err != nil {
-			return nil, fmt.Errorf("incr needs KEY [N], and %.40q is not a number", argument)
+			return operation{}, fmt.Errorf("incr needs KEY [N], and %.40q is not a number of 64 bits", argument)
 		}
-		return incrOp{key: key, amount: amount}, nil
+		return operation{kind: opIncr, key: key, amount: amount}, nil
 	default:
-		return nil, fmt.Errorf("unknown command %.40q; see help", verb)
+		return operation{}, fmt.Errorf("unknown command %.40q; see help", verb)
 	}
 }
 
@@ -747,57 +841,6 @@ func firstWord(line string) (word, rest string) {
 		return line, ""
 	}
 	return line[:end], strings.TrimSpace(line[end:])
-}
-
-type setOp struct{ key, value string }
-
-func (op setOp) run(t table) (string, error) {
-	t[op.key] = op.value
-	return "ok", nil
-}
-
-type getOp struct{ key string }
-
-func (op getOp) run(t table) (string, error) {
-	value, ok := t[op.key]
-	if !ok {
-		return noValue, nil
-	}
-	return value, nil
-}
-
-type delOp struct{ key string }
-
-func (op delOp) run(t table) (string, error) {
-	if _, ok := t[op.key]; !ok {
-		return noValue, nil
-	}
-	delete(t, op.key)
-	return "ok", nil
-}
-
-type incrOp struct {
-	key    string
-	amount int64
-}
-
-func (op incrOp) run(t table) (string, error) {
-	value, ok := t[op.key]
-	if !ok {
-		value = "0"
-	}
-	number, err := strconv.ParseInt(value, 10, 64)
-	if err != nil {
-		return "", fmt.Errorf("%.40s is %.40q, not a number", op.key, value)
-	}
-	tooLarge := op.amount > 0 && number > math.MaxInt64-op.amount
-	tooSmall := op.amount < 0 && number < math.MinInt64-op.amount
-	if tooLarge || tooSmall {
-		return "", errors.New("the sum does not fit into 64 bits")
-	}
-	sum := strconv.FormatInt(number+op.amount, 10)
-	t[op.key] = sum
-	return sum, nil
 }
 
 const (
@@ -836,7 +879,8 @@ func checkText(command string) error {
 		return fmt.Errorf("a command has at most %d bytes", maxCommand)
 	}
 	for _, r := range command {
-		isPrintable := unicode.IsGraphic(r) || unicode.Is(unicode.Cf, r) // Emoji may contain Cf.
+		// Cf has invisible characters that are part of normal text, such as the joiner in emoji.
+		isPrintable := unicode.IsGraphic(r) || unicode.Is(unicode.Cf, r)
 		if !isPrintable || r == unicode.ReplacementChar {
 			return fmt.Errorf("a command is printable text, and %+q is not", r)
 		}
@@ -852,15 +896,16 @@ func checkText(command string) error {
 //	309a85b9 term 3 vote 2                  currentTerm and votedFor
 //	c0710185 entry 7 3 c6dec 5 set x 1      index 7, term 3, and the request
 //
-// An entry's record replaces all earlier entries from its index on. When a server starts, it
-// replays the records in order. Its store is empty until it learns which entries are committed.
+// When a server starts, it replays the records in order. A record for an index that the log has
+// already replaces that entry and deletes all after it, as in [AE3]. The store is not saved: the
+// server fills it again as it learns which entries are committed.
 //
 // A crash may leave the last line unfinished. That line was never synced, so no promise depends on
 // it, and it is cut off. Any other damage may have destroyed a promise, so the server does not start.
 
 // A disk turns changes of the persistent state into records.
 type disk struct {
-	file io.Writer // Write returns when the bytes are safe.
+	file io.Writer // a logFile, which syncs every write; the tests have others
 
 	// The file has this term and this vote.
 	currentTerm int
@@ -907,13 +952,13 @@ func checksum(record string) string {
 func replay(data, header string) (state persistentState, size int, err error) {
 	state = initialState()
 	headerLine := lineOf(header)
-	if len(data) < len(headerLine) && data == headerLine[:len(data)] {
-		return state, 0, nil // The file is new, or even its header is unfinished.
+	if data != headerLine && strings.HasPrefix(headerLine, data) {
+		return state, 0, nil // The file is empty, or has only the beginning of its header.
 	}
 	records, ok := strings.CutPrefix(data, headerLine)
 	if !ok {
 		found, _, _ := strings.Cut(data, "\n")
-		return persistentState{}, 0, fmt.Errorf("it begins with %.80q, not with %q",
+		return persistentState{}, 0, fmt.Errorf("it begins with %.80q, not with %q; check -n, or use another -dir",
 			found, strings.TrimSpace(headerLine))
 	}
 
@@ -925,7 +970,7 @@ func replay(data, header string) (state persistentState, size int, err error) {
 		}
 		lineNumber++
 		if err := state.replayLine(line); err != nil {
-			return persistentState{}, 0, fmt.Errorf("line %d is damaged: %w", lineNumber, err)
+			return persistentState{}, 0, fmt.Errorf("line %d is damaged: %w; go on without this server", lineNumber, err)
 		}
 		size += len(line)
 	}
@@ -933,8 +978,8 @@ func replay(data, header string) (state persistentState, size int, err error) {
 }
 
 func (state *persistentState) replayLine(line string) error {
-	sum, record, _ := strings.Cut(strings.TrimSuffix(line, "\n"), " ")
-	if sum != checksum(record) {
+	sum, record, ok := strings.Cut(strings.TrimSuffix(line, "\n"), " ")
+	if !ok || sum != checksum(record) {
 		return errors.New("wrong checksum")
 	}
 	if text, ok := strings.CutPrefix(record, "term "); ok {
@@ -948,9 +993,17 @@ func (state *persistentState) replayLine(line string) error {
 
 // replayTerm takes a text such as "3 vote 2".
 func (state *persistentState) replayTerm(text string) error {
-	var term, votedFor int
-	if _, err := fmt.Sscanf(text, "%d vote %d\n", &term, &votedFor); err != nil {
-		return fmt.Errorf("bad term or vote: %w", err)
+	termText, voteText, ok := strings.Cut(text, " vote ")
+	if !ok {
+		return errors.New("a term without a vote")
+	}
+	term, err := strconv.Atoi(termText)
+	if err != nil {
+		return fmt.Errorf("bad term: %w", err)
+	}
+	votedFor, err := strconv.Atoi(voteText)
+	if err != nil {
+		return fmt.Errorf("bad vote: %w", err)
 	}
 	if term < state.currentTerm {
 		return errors.New("the term falls")
@@ -965,7 +1018,10 @@ func (state *persistentState) replayTerm(text string) error {
 
 // replayEntry takes a text such as "7 3 c6dec 5 set x 1".
 func (state *persistentState) replayEntry(text string) error {
-	indexText, entryText, _ := strings.Cut(text, " ")
+	indexText, entryText, ok := strings.Cut(text, " ")
+	if !ok {
+		return errors.New("an index without an entry")
+	}
 	index, err := strconv.Atoi(indexText)
 	if err != nil {
 		return fmt.Errorf("bad index: %w", err)
@@ -976,6 +1032,9 @@ func (state *persistentState) replayEntry(text string) error {
 	e, err := parseEntry(entryText)
 	if err != nil {
 		return err
+	}
+	if _, err := parseRequest(e.Command); err != nil {
+		return err // The server would stop when it applies this entry.
 	}
 	if e.Term > state.currentTerm {
 		return errors.New("its term is later than currentTerm")
@@ -991,13 +1050,13 @@ func (e entry) String() string {
 
 // parseEntry is the reverse of String.
 func parseEntry(text string) (entry, error) {
-	termText, command, _ := strings.Cut(text, " ")
+	termText, command, ok := strings.Cut(text, " ")
+	if !ok {
+		return entry{}, errors.New("an entry without a command")
+	}
 	term, err := strconv.Atoi(termText)
 	if err != nil {
 		return entry{}, fmt.Errorf("bad term: %w", err)
-	}
-	if _, err := parseRequest(command); err != nil {
-		return entry{}, err
 	}
 	return entry{Term: term, Command: command}, nil
 }
@@ -1030,7 +1089,7 @@ func recoverLog(name, header string) (state persistentState, size int, err error
 	}
 	state, size, err = replay(string(data), header)
 	if err != nil {
-		return persistentState{}, 0, fmt.Errorf("%s: %w; check -n, or give all servers a new -dir", name, err)
+		return persistentState{}, 0, fmt.Errorf("%s: %w", name, err)
 	}
 	if size == len(data) {
 		return state, size, nil
@@ -1091,7 +1150,11 @@ func (f *logFile) Write(data []byte) (int, error) {
 	if err := f.file.Sync(); err != nil {
 		return n, err
 	}
-	return n, checkSize(f.file.Name(), f.size) // Somebody may have written at the same moment.
+	// The other writer may have passed its own check at the same moment.
+	if err := checkSize(f.file.Name(), f.size); err != nil {
+		return n, err
+	}
+	return n, nil
 }
 
 func (f *logFile) Close() error {
@@ -1100,10 +1163,13 @@ func (f *logFile) Close() error {
 
 // makeDir creates a directory and its parents, and makes sure that the new names are on the disk.
 func makeDir(dir string) error {
-	parent := filepath.Dir(dir)
 	_, err := os.Stat(dir)
-	if !errors.Is(err, os.ErrNotExist) || parent == dir {
-		return err
+	if err == nil {
+		return nil
+	}
+	parent := filepath.Dir(dir)
+	if parent == dir {
+		return err // Even the root is missing.
 	}
 	if err := makeDir(parent); err != nil {
 		return err
@@ -1193,18 +1259,16 @@ func (h *host) receive(from netip.AddrPort, d datagram) error {
 // members. The server then stops before it saves or sends anything.
 func (h *host) receiveMessage(m message) error {
 	s := h.server
-	oldTerm := s.currentTerm
-	oldLeader := s.leaderID
-	committedIndex := s.commitIndex
-	committedTerm := s.log[committedIndex].Term
-
-	s.receive(m)
-
-	if !s.hasEntry(committedIndex, committedTerm) {
-		return fmt.Errorf("entry %d was replaced, but a committed entry is never replaced", committedIndex)
+	isFromLeader := m.AppendEntries != nil && m.Term == s.currentTerm
+	if isFromLeader && s.leaderID != none && s.leaderID != m.From {
+		return fmt.Errorf("S%d and S%d both lead, but a term has at most one leader", s.leaderID, m.From)
 	}
-	if s.currentTerm == oldTerm && oldLeader != none && s.leaderID != oldLeader {
-		return fmt.Errorf("S%d and S%d both lead, but a term has at most one leader", oldLeader, s.leaderID)
+
+	index := s.commitIndex
+	term := s.log[index].Term
+	s.receive(m)
+	if !s.hasEntry(index, term) {
+		return fmt.Errorf("entry %d was replaced, but a committed entry is never replaced", index)
 	}
 	return nil
 }
@@ -1212,7 +1276,7 @@ func (h *host) receiveMessage(m message) error {
 // receiveRequest gives a client's request to the rules, and remembers where to answer.
 func (h *host) receiveRequest(from netip.AddrPort, request clientRequest) {
 	if err := request.check(); err != nil {
-		h.answer(from, newReply(request, "", err))
+		h.respond(from, newReply(request, "", err))
 		return
 	}
 	s := h.server
@@ -1222,19 +1286,19 @@ func (h *host) receiveRequest(from netip.AddrPort, request clientRequest) {
 			reply.Leader = s.leaderID
 			reply.Address = h.addresses[s.leaderID].String()
 		}
-		h.answer(from, reply)
+		h.respond(from, reply)
 		return
 	}
 	h.waiting[request] = from
 	s.narrate("Lead2", "appends entry %d: %s", s.lastLogIndex(), request.Command)
 }
 
-func (h *host) answer(to netip.AddrPort, reply clientReply) {
+func (h *host) respond(to netip.AddrPort, reply clientReply) {
 	h.network.send(to, datagram{ClientReply: &reply})
 }
 
-// step finishes the work on all inputs since the last step.
-func (h *host) step() error {
+// advance acts on all inputs since its last call.
+func (h *host) advance() error {
 	h.server.step()
 	if h.server.role != leader {
 		clear(h.waiting) // These clients will ask the next leader.
@@ -1248,7 +1312,7 @@ func (h *host) save(state persistentState, savedUpTo int) error {
 	return h.disk.save(state, savedUpTo)
 }
 
-func (h *host) transmit(m message) {
+func (h *host) send(m message) {
 	h.network.send(h.addresses[m.To], datagram{Message: &m})
 }
 
@@ -1257,20 +1321,21 @@ func (h *host) apply(command string) error {
 	if err != nil {
 		return err
 	}
-	reply := h.store.apply(request)
+	reply, hasReply := h.store.apply(request)
 	client, isWaiting := h.waiting[request]
 	delete(h.waiting, request)
-	if isWaiting && reply.Serial == request.Serial { // An outdated request gets no answer.
-		h.answer(client, reply) // [Lead2]
+	if hasReply && isWaiting {
+		h.respond(client, reply) // [Lead2]
 	}
 	return nil
 }
 
-// A handler is what the loop drives: a host, or a host inside the laboratory of chapter 10.
+// A handler is what the loop drives. A host has these methods, and so has the lab of chapter 10,
+// which wraps a host.
 type handler interface {
 	tick()
 	receive(from netip.AddrPort, d datagram) error
-	step() error
+	advance() error
 }
 
 // A packet is a datagram that has arrived.
@@ -1280,41 +1345,48 @@ type packet struct {
 }
 
 // loop is the one goroutine that touches a server, so nothing needs a lock. It waits for an input,
-// takes all others that have arrived by then, and makes one step. The more clients there are, the
-// more commands share one write to the disk. The loop returns only with an error.
+// and takes all others that have arrived by then, too. So the more clients there are, the more
+// commands share one write to the disk. The loop returns only with an error.
 func loop(h handler, ticks <-chan struct{}, packets <-chan packet) error {
 	for {
-		select {
-		case <-ticks:
-			h.tick()
-		case p := <-packets:
-			if err := h.receive(p.from, p.datagram); err != nil {
+		if err := takeInput(h, ticks, packets); err != nil {
+			return err
+		}
+		waiting := len(ticks) + len(packets)
+		for range waiting {
+			if err := takeInput(h, ticks, packets); err != nil {
 				return err
 			}
 		}
-		for range len(ticks) {
-			<-ticks
-			h.tick()
-		}
-		for range len(packets) {
-			p := <-packets
-			if err := h.receive(p.from, p.datagram); err != nil {
-				return err
-			}
-		}
-		if err := h.step(); err != nil {
+		if err := h.advance(); err != nil {
 			return err
 		}
 	}
 }
 
+func takeInput(h handler, ticks <-chan struct{}, packets <-chan packet) error {
+	select {
+	case <-ticks:
+		h.tick()
+		return nil
+	case p := <-packets:
+		return h.receive(p.from, p.datagram)
+	}
+}
+
+// This many inputs can wait while the loop is busy. Further datagrams wait in the socket.
+const (
+	maxWaitingTicks   = 5
+	maxWaitingPackets = 1024
+)
+
 // startClock returns a channel that gets a tick at every interval.
 //
-// A few ticks can wait while the loop is busy, so that a slow write does not slow down the clock.
-// Further ticks are dropped. So a server that has slept for ten seconds, or has waited that long for
+// A few ticks can wait, so that a slow write does not slow down the clock. When the channel is full,
+// time.Tick drops the rest. So a server that has slept for ten seconds, or has waited that long for
 // its disk, goes on as if almost no time had passed. The next message tells it what it has missed.
 func startClock(interval time.Duration) <-chan struct{} {
-	ticks := make(chan struct{}, heartbeatInterval)
+	ticks := make(chan struct{}, maxWaitingTicks)
 	go func() {
 		for range time.Tick(interval) {
 			ticks <- struct{}{}
@@ -1335,7 +1407,7 @@ type socket struct {
 	warnings  throttle               // about datagrams that could not be sent
 }
 
-// listen takes the address of one server.
+// listen binds the address of one server.
 func listen(id int, addresses map[int]netip.AddrPort) (*socket, error) {
 	conn, err := net.ListenUDP("udp", net.UDPAddrFromAddrPort(addresses[id]))
 	if err != nil {
@@ -1423,7 +1495,7 @@ func (e *entry) UnmarshalText(text []byte) error {
 }
 
 // firstBatch returns the first entries, as many as fit into a datagram. Even the longest command
-// fits. The result is a copy, since the log may change before the message leaves.
+// fits. The result is a copy, so that a message stays as it is when the log changes.
 func firstBatch(entries []entry) []entry {
 	const (
 		messageOverhead = 500 // bytes around all entries, at most
@@ -1443,8 +1515,8 @@ func firstBatch(entries []entry) []entry {
 
 // ======== PART III: THE LABORATORY ===============================================================
 //
-// There is no more Raft in this part, and Parts I and II work without it. It is the tool for the
-// experiments: you need to use it, but you need not read it.
+// This part has no more rules of Raft. It is the tool for the experiments in NOTES.md, which you can
+// use without reading it.
 
 // ---- 10. Narration and experiments --------------------------------------------------------------
 //
@@ -1455,23 +1527,75 @@ func firstBatch(entries []entry) []entry {
 // The line appears when the server decides, which is before it saves or sends. So the lines of
 // several servers are in the order of cause and effect.
 
-// A lab stands between a host and the world. It can stop the host's clock, cut its wires, and show
-// what it knows. It is the handler for the loop, and the network for the host.
+// A lab wraps a host for the loop. It narrates, it can stop the host's clock, and it carries out
+// controls, which are the commands for experiments.
 type lab struct {
-	host    *host
-	network network // the real one
-
-	frozen bool         // the clock stands still
-	cutOff map[int]bool // messages from and to these servers get lost
-	watch  watchLevel
+	host      *host
+	wires     *wires // the host's network
+	frozen    bool   // the clock stands still
+	narrating bool
+	responses []response // to controls; they leave after the effects of those controls
 }
 
-// newLab puts a host into a lab.
-func newLab(h *host, frozen bool, watch watchLevel) *lab {
-	l := &lab{host: h, network: h.network, frozen: frozen, cutOff: map[int]bool{}, watch: watch}
-	h.network = l
-	h.server.narrate = l.narrate
-	return l
+type response struct {
+	to    netip.AddrPort
+	reply clientReply
+}
+
+func (l *lab) tick() {
+	if !l.frozen {
+		l.host.tick()
+	}
+}
+
+func (l *lab) receive(from netip.AddrPort, d datagram) error {
+	if l.wires.isCut(d) {
+		return nil
+	}
+	if d.ClientRequest != nil && isControl(d.ClientRequest.Command) {
+		reply := l.handleControl(from, *d.ClientRequest)
+		l.responses = append(l.responses, response{to: from, reply: reply})
+		return nil
+	}
+	return l.host.receive(from, d)
+}
+
+func (l *lab) advance() error {
+	if err := l.host.advance(); err != nil {
+		return err
+	}
+	for _, r := range l.responses {
+		l.host.respond(r.to, r.reply)
+	}
+	l.responses = nil
+	return nil
+}
+
+// wires is a network on which a person can cut the wires to other servers, and watch the messages.
+type wires struct {
+	network   network      // the real one
+	cutOff    map[int]bool // messages from and to these servers get lost
+	narrating bool
+}
+
+func newWires(n network) *wires {
+	return &wires{network: n, cutOff: map[int]bool{}}
+}
+
+func (w *wires) send(to netip.AddrPort, d datagram) {
+	if w.isCut(d) {
+		return
+	}
+	if w.narrating && d.Message != nil {
+		log.Printf("S%d sends %s", d.Message.From, encode(d))
+	}
+	w.network.send(to, d)
+}
+
+// isCut reports whether a datagram would travel on a wire that is cut. Clients always get through.
+func (w *wires) isCut(d datagram) bool {
+	m := d.Message
+	return m != nil && (w.cutOff[m.From] || w.cutOff[m.To])
 }
 
 // A watchLevel says how much a server narrates.
@@ -1484,16 +1608,25 @@ const (
 )
 
 func parseWatchLevel(text string) (watchLevel, error) {
-	number, err := strconv.Atoi(text)
-	level := watchLevel(number)
-	if err != nil || level < watchNothing || level > watchMessages {
+	switch text {
+	case "0":
+		return watchNothing, nil
+	case "1":
+		return watchEvents, nil
+	case "2":
+		return watchMessages, nil
+	default:
 		return 0, errors.New("the level is 0, 1 or 2")
 	}
-	return level, nil
+}
+
+func (l *lab) watch(level watchLevel) {
+	l.narrating = level >= watchEvents
+	l.wires.narrating = level >= watchMessages
 }
 
 func (l *lab) narrate(rule, format string, args ...any) {
-	if l.watch >= watchEvents {
+	if l.narrating {
 		log.Print(eventLine(l.host.server, rule, fmt.Sprintf(format, args...)))
 	}
 }
@@ -1516,142 +1649,86 @@ func serverName(id int) string {
 	return fmt.Sprintf("S%d", id)
 }
 
-func (l *lab) tick() {
-	if !l.frozen {
-		l.host.tick()
-	}
-}
-
-func (l *lab) step() error {
-	return l.host.step()
-}
-
-func (l *lab) send(to netip.AddrPort, d datagram) {
-	if l.isLost(d) {
-		return
-	}
-	if d.Message != nil && l.watch == watchMessages {
-		log.Printf("S%d sends %s", d.Message.From, encode(d))
-	}
-	l.network.send(to, d)
-}
-
-func (l *lab) receive(from netip.AddrPort, d datagram) error {
-	if l.isLost(d) {
-		return nil
-	}
-	if d.ClientRequest == nil || !isControl(d.ClientRequest.Command) {
-		return l.host.receive(from, d)
-	}
-	result, err := l.runControl(from, d.ClientRequest.Command)
-	reply := newReply(*d.ClientRequest, result, err)
-	if err := l.host.step(); err != nil { // The answer comes after the effects.
-		return err
-	}
-	l.host.answer(from, reply)
-	return nil
-}
-
-// isLost reports whether a datagram would travel on a wire that is cut. Clients always get through.
-func (l *lab) isLost(d datagram) bool {
-	m := d.Message
-	return m != nil && (l.cutOff[m.From] || l.cutOff[m.To])
-}
-
-// A control is a command for the lab. It arrives as a client's request, but stays out of the log.
-// So a control that arrives twice is carried out twice.
-type control struct {
-	run         func(l *lab, argument string) (string, error)
-	hasArgument bool
-	readOnly    bool
-}
-
-var controls = map[string]control{
-	"look":    {run: (*lab).look, readOnly: true},
-	"peek":    {run: (*lab).peek, readOnly: true, hasArgument: true},
-	"timeout": {run: (*lab).timeout},
-	"freeze":  {run: (*lab).freeze},
-	"thaw":    {run: (*lab).thaw},
-	"tick":    {run: (*lab).tickOnce},
-	"cut":     {run: (*lab).cut, hasArgument: true},
-	"heal":    {run: (*lab).heal},
-	"watch":   {run: (*lab).setWatch, hasArgument: true},
+// controlArguments lists the controls, each with its number of arguments.
+//
+// A control has the form of a client's request, so that consoles and programs need only one
+// protocol. But it stays out of the log, so one that arrives twice is carried out twice.
+var controlArguments = map[string]int{
+	"look":    0,
+	"peek":    1,
+	"timeout": 0,
+	"freeze":  0,
+	"thaw":    0,
+	"tick":    0,
+	"cut":     1,
+	"heal":    0,
+	"watch":   1,
 }
 
 func isControl(command string) bool {
 	verb, _ := firstWord(command)
-	_, ok := controls[verb]
+	_, ok := controlArguments[verb]
 	return ok
 }
 
-func (l *lab) runControl(from netip.AddrPort, command string) (string, error) {
-	verb, argument := firstWord(command)
-	c := controls[verb]
-	if c.hasArgument && len(strings.Fields(argument)) != 1 {
-		return "", fmt.Errorf("%s needs one argument; see help", verb)
+// handleControl carries out a control. Anybody may look, but only this machine may change anything.
+func (l *lab) handleControl(from netip.AddrPort, request clientRequest) clientReply {
+	verb, argument := firstWord(request.Command)
+	if len(strings.Fields(argument)) != controlArguments[verb] {
+		return newReply(request, "", fmt.Errorf("wrong number of arguments for %s; see help", verb))
 	}
-	if !c.hasArgument && argument != "" {
-		return "", fmt.Errorf("%s takes no argument", verb)
+	switch verb {
+	case "look":
+		reply := newReply(request, "ok", nil)
+		reply.View = l.view()
+		return reply
+	case "peek":
+		return newReply(request, l.host.store.get(argument), nil)
 	}
-	ownAddress := l.host.addresses[l.host.server.id]
-	isLocal := from.Addr().IsLoopback() || from.Addr() == ownAddress.Addr()
-	if !c.readOnly && !isLocal {
-		return "", errors.New("a server obeys only its own machine")
+
+	own := l.host.addresses[l.host.server.id]
+	if !from.Addr().IsLoopback() && from.Addr() != own.Addr() {
+		return newReply(request, "", errors.New("a server obeys only its own machine"))
 	}
-	return c.run(l, argument)
-}
-
-// peek reads this server's own table, which may be behind.
-func (l *lab) peek(key string) (string, error) {
-	return getOp{key: key}.run(l.host.store.values)
-}
-
-func (l *lab) timeout(string) (string, error) {
-	if l.host.server.role == leader {
-		return "", errors.New("a leader has no election timeout")
+	if err := l.change(verb, argument); err != nil {
+		return newReply(request, "", err)
 	}
-	l.host.server.startElection()
-	return "ok", nil
+	return newReply(request, "ok", nil)
 }
 
-func (l *lab) freeze(string) (string, error) {
-	l.frozen = true
-	return "ok", nil
-}
-
-func (l *lab) thaw(string) (string, error) {
-	l.frozen = false
-	return "ok", nil
-}
-
-func (l *lab) tickOnce(string) (string, error) {
-	l.host.tick()
-	return "ok", nil
-}
-
-func (l *lab) cut(list string) (string, error) {
-	ids, err := parseServers(list, l.host.addresses)
-	if err != nil {
-		return "", err
+func (l *lab) change(verb, argument string) error {
+	switch verb {
+	case "timeout":
+		if l.host.server.role == leader {
+			return errors.New("a leader has no election timeout")
+		}
+		l.host.server.startElection()
+	case "freeze":
+		l.frozen = true
+	case "thaw":
+		l.frozen = false
+	case "tick":
+		l.host.tick()
+	case "cut":
+		ids, err := parseServers(argument, l.host.addresses)
+		if err != nil {
+			return err
+		}
+		for _, id := range ids {
+			l.wires.cutOff[id] = true
+		}
+	case "heal":
+		clear(l.wires.cutOff)
+	case "watch":
+		level, err := parseWatchLevel(argument)
+		if err != nil {
+			return err
+		}
+		l.watch(level)
+	default:
+		return fmt.Errorf("%s is not implemented", verb)
 	}
-	for _, id := range ids {
-		l.cutOff[id] = true
-	}
-	return "ok", nil
-}
-
-func (l *lab) heal(string) (string, error) {
-	clear(l.cutOff)
-	return "ok", nil
-}
-
-func (l *lab) setWatch(text string) (string, error) {
-	level, err := parseWatchLevel(text)
-	if err != nil {
-		return "", err
-	}
-	l.watch = level
-	return "ok", nil
+	return nil
 }
 
 // parseServers reads a list such as "2,3" or "S2,S3".
@@ -1675,23 +1752,22 @@ func parseServers(list string, addresses map[int]netip.AddrPort) ([]int, error) 
 
 // A view is what a server shows of itself.
 type view struct {
-	Role        role
-	CurrentTerm int
-	VotedFor    int
-	CommitIndex int
-	TimeoutIn   int         // ticks
-	NextIndex   map[int]int // on leaders, for each follower
-	MatchIndex  map[int]int // on leaders, for each follower
-	Frozen      bool
-	CutOff      map[int]bool
-	LastIndex   int
-	Log         map[int]string // the last entries by index, each as its term and its command
+	Role        role           `json:"role"`
+	CurrentTerm int            `json:"currentTerm"`
+	VotedFor    int            `json:"votedFor"`
+	CommitIndex int            `json:"commitIndex"`
+	TimeoutIn   int            `json:"timeoutIn"`  // ticks
+	NextIndex   map[int]int    `json:"nextIndex"`  // on leaders, for each follower
+	MatchIndex  map[int]int    `json:"matchIndex"` // on leaders, for each follower
+	Frozen      bool           `json:"frozen"`
+	CutOff      map[int]bool   `json:"cutOff"`
+	LastIndex   int            `json:"lastIndex"`
+	Log         map[int]string `json:"log"` // the last entries, by index
 }
 
-// look returns the server's view as JSON.
-func (l *lab) look(string) (string, error) {
+func (l *lab) view() *view {
 	s := l.host.server
-	v := view{
+	v := &view{
 		Role:        s.role,
 		CurrentTerm: s.currentTerm,
 		VotedFor:    s.votedFor,
@@ -1700,7 +1776,7 @@ func (l *lab) look(string) (string, error) {
 		NextIndex:   map[int]int{},
 		MatchIndex:  map[int]int{},
 		Frozen:      l.frozen,
-		CutOff:      l.cutOff,
+		CutOff:      maps.Clone(l.wires.cutOff),
 		LastIndex:   s.lastLogIndex(),
 		Log:         map[int]string{},
 	}
@@ -1711,29 +1787,33 @@ func (l *lab) look(string) (string, error) {
 		}
 	}
 	// The view has no more of the log than fits on a screen, so it fits into a datagram.
-	for index := max(1, v.LastIndex-screenHeight); index <= v.LastIndex; index++ {
-		e := s.log[index]
-		request, err := parseRequest(e.Command)
-		if err != nil {
-			return "", err
-		}
-		v.Log[index] = clip(fmt.Sprintf("%d %s", e.Term, request.Command), screenWidth)
+	first := max(1, v.LastIndex-screenHeight)
+	for index := first; index <= v.LastIndex; index++ {
+		v.Log[index] = clip(describe(s.log[index]), screenWidth)
 	}
-	text, err := json.Marshal(v)
-	return string(text), err
+	return v
+}
+
+// describe returns an entry as a person wants to see it, without its client and its serial.
+func describe(e entry) string {
+	request, err := parseRequest(e.Command)
+	if err != nil {
+		return e.String() // It is no request, so it is shown as it is.
+	}
+	return fmt.Sprintf("%d %s", e.Term, request.Command)
 }
 
 // ---- 11. The client, the picture and the console ------------------------------------------------
 
 // A client sends requests to the servers. One goroutine may use it at a time.
 type client struct {
-	addresses map[int]netip.AddrPort
-	ids       []int         // all servers, in ascending order
-	patience  time.Duration // how long it tries to find the leader
+	ids      []int // all servers, in ascending order
+	links    map[int]*link
+	patience time.Duration // how long it tries to find the leader
 
-	name   string
-	serial int64 // of the latest request
-	guess  int   // ids[guess] is the server that may be the leader
+	name     string
+	serial   int64 // of the latest request
+	leaderAt int   // the position in ids of the server to ask first
 }
 
 const (
@@ -1745,12 +1825,16 @@ const (
 )
 
 func newClient(addresses map[int]netip.AddrPort, tickLength time.Duration) *client {
+	links := map[int]*link{}
+	for id, address := range addresses {
+		links[id] = &link{address: address}
+	}
 	twoElections := 2 * maxElectionTimeout * tickLength
 	return &client{
-		addresses: addresses,
-		ids:       slices.Sorted(maps.Keys(addresses)),
-		patience:  max(minPatience, twoElections),
-		name:      fmt.Sprintf("c%x", rand.Uint64()),
+		ids:      slices.Sorted(maps.Keys(addresses)),
+		links:    links,
+		patience: max(minPatience, twoElections),
+		name:     fmt.Sprintf("c%x", rand.Uint64()),
 	}
 }
 
@@ -1760,44 +1844,56 @@ func (c *client) newRequest(command string) clientRequest {
 }
 
 var (
-	errUnreachable = errors.New("server unreachable") // The request has not arrived.
+	errUnreachable = errors.New("server unreachable") // The request has certainly not arrived.
 	errNoAnswer    = errors.New("no answer; a write may still happen")
 )
 
 // askLeader asks one server after another, until the leader answers or the time is up. The serial
-// stays the same, so the command is carried out at most once. The client follows no redirects, since
-// after a crash they lead to the dead server.
+// stays the same, so the command is carried out at most once. Redirects are for other programs: right
+// after a crash they lead to the dead server, and this client knows all addresses anyway.
 func (c *client) askLeader(command string) (string, error) {
 	request := c.newRequest(command)
 	if err := request.check(); err != nil {
 		return "", err
 	}
+	var lastErr error
 	mayBeInLog := false
 	deadline := time.Now().Add(c.patience)
 	for time.Now().Before(deadline) {
-		result, err := ask(c.addresses[c.ids[c.guess]], request, answerTimeout)
+		a := c.ask(c.ids[c.leaderAt], request, answerTimeout)
 		switch {
-		case errors.Is(err, errNoAnswer):
+		case errors.Is(a.err, errNoAnswer):
 			mayBeInLog = true
-		case errors.Is(err, errNotLeader), errors.Is(err, errUnreachable):
-			// The next server may take it.
+		case errors.Is(a.err, errNotLeader), errors.Is(a.err, errUnreachable):
+			lastErr = a.err
 		default:
-			return result, err
+			return a.result, a.err
 		}
-		c.guess = (c.guess + 1) % len(c.ids)
+		c.leaderAt = (c.leaderAt + 1) % len(c.ids)
 		time.Sleep(retryPause)
 	}
 	if mayBeInLog {
 		return "", errNoAnswer
 	}
-	return "", errors.New("no leader; start a majority with this -n, or if frozen, type @1 timeout")
+	return "", fmt.Errorf("no leader (%w); start a majority, or if frozen, type @1 timeout", lastErr)
 }
 
 // An answer is the outcome of a command at one server.
 type answer struct {
 	id     int
 	result string
+	view   *view // only for look
 	err    error
+}
+
+// ask sends a request to one server, once.
+func (c *client) ask(id int, request clientRequest, timeout time.Duration) answer {
+	reply, err := c.links[id].roundTrip(request, timeout)
+	if err != nil {
+		return answer{id: id, err: err}
+	}
+	result, err := reply.outcome()
+	return answer{id: id, result: result, view: reply.View, err: err}
 }
 
 // askEach asks these servers at the same time, and returns their answers in the same order.
@@ -1809,91 +1905,34 @@ func (c *client) askEach(ids []int, command string, timeout time.Duration) []ans
 		wg.Add(1)
 		go func() {
 			defer wg.Done()
-			result, err := ask(c.addresses[id], request, timeout)
-			answers[i] = answer{id: id, result: result, err: err}
+			answers[i] = c.ask(id, request, timeout)
 		}()
 	}
 	wg.Wait()
 	return answers
 }
 
-// ask sends a request once, and returns the result.
-func ask(address netip.AddrPort, request clientRequest, timeout time.Duration) (string, error) {
-	reply, err := roundTrip(address, request, timeout)
-	switch {
-	case errors.Is(err, os.ErrDeadlineExceeded):
-		return "", errNoAnswer
-	case errors.Is(err, syscall.ECONNREFUSED):
-		return "", errUnreachable
-	case err != nil:
-		return "", fmt.Errorf("%w: %w", errUnreachable, err)
-	case reply.Error == errNotLeader.Error():
-		return "", errNotLeader
-	case reply.Error != "":
-		return "", errors.New(reply.Error)
-	default:
-		return reply.Result, nil
-	}
-}
-
-func roundTrip(address netip.AddrPort, request clientRequest, timeout time.Duration) (clientReply, error) {
-	conn, err := net.DialUDP("udp", nil, net.UDPAddrFromAddrPort(address))
-	if err != nil {
-		return clientReply{}, err
-	}
-	defer conn.Close()
-	if err := setBuffers(conn); err != nil {
-		return clientReply{}, err
-	}
-	if err := conn.SetDeadline(time.Now().Add(timeout)); err != nil {
-		return clientReply{}, err
-	}
-	if _, err := conn.Write(encode(datagram{ClientRequest: &request})); err != nil {
-		return clientReply{}, err
-	}
-	buffer := make([]byte, maxDatagram)
-	for {
-		size, err := conn.Read(buffer)
-		if err != nil {
-			return clientReply{}, err
-		}
-		var d datagram
-		if err := json.Unmarshal(buffer[:size], &d); err != nil {
-			continue // Some other program has sent this.
-		}
-		reply := d.ClientReply
-		if reply != nil && reply.Client == request.Client && reply.Serial == request.Serial {
-			return *reply, nil
-		}
-	}
-}
-
-// look returns the views of those servers that answer.
-func (c *client) look(ids []int) (map[int]view, error) {
+// views returns the views of those servers that answer.
+func (c *client) views(ids []int) map[int]view {
 	views := map[int]view{}
 	for _, a := range c.askEach(ids, "look", lookTimeout) {
-		if a.err != nil {
-			continue // The picture shows that there is no answer.
+		if a.view != nil {
+			views[a.id] = *a.view
 		}
-		var v view
-		if err := json.Unmarshal([]byte(a.result), &v); err != nil {
-			return nil, fmt.Errorf("the view of server %d is unreadable: %w", a.id, err)
-		}
-		views[a.id] = v
 	}
-	return views, nil
+	return views
 }
 
-// settle waits until the servers have nothing more to say to each other, or the time is up. It
-// takes several equal views in a row to be sure, since not every message changes a view.
+// settle waits until the servers seem to have nothing more to say to each other. Not every message
+// changes a view, so it wants several equal ones in a row. Under load, it gives up after a while.
 func (c *client) settle() {
 	const equalViews = 3
 	deadline := time.Now().Add(settleLimit)
-	var previous []answer
+	var previous map[int]view
 	unchanged := 0
 	for unchanged < equalViews && time.Now().Before(deadline) {
-		current := c.askEach(c.ids, "look", lookTimeout)
-		if slices.EqualFunc(current, previous, isSameAnswer) {
+		current := c.views(c.ids)
+		if reflect.DeepEqual(current, previous) {
 			unchanged++
 		} else {
 			unchanged = 0
@@ -1902,16 +1941,65 @@ func (c *client) settle() {
 	}
 }
 
-func isSameAnswer(a, b answer) bool {
-	return a.String() == b.String()
+// A link is a client's socket for one server. Once open, it stays open. So a reply that is too late
+// for one attempt is still there for the next.
+type link struct {
+	address netip.AddrPort
+	conn    *net.UDPConn // nil until the first request
 }
 
-// String returns the answer as a person sees it.
-func (a answer) String() string {
-	if a.err != nil {
-		return "error: " + a.err.Error()
+// roundTrip sends a request and waits for its reply. An error is errUnreachable or errNoAnswer.
+func (l *link) roundTrip(request clientRequest, timeout time.Duration) (clientReply, error) {
+	if err := l.write(request); err != nil {
+		return clientReply{}, fmt.Errorf("%w: %w", errUnreachable, err)
 	}
-	return a.result
+	reply, err := l.read(request.Serial, timeout)
+	switch {
+	case errors.Is(err, syscall.ECONNREFUSED): // The system says that nobody has this port.
+		return clientReply{}, errUnreachable
+	case errors.Is(err, os.ErrDeadlineExceeded):
+		return clientReply{}, errNoAnswer
+	case err != nil:
+		return clientReply{}, fmt.Errorf("%w (%w)", errNoAnswer, err)
+	}
+	return reply, nil
+}
+
+func (l *link) write(request clientRequest) error {
+	if l.conn == nil {
+		conn, err := net.DialUDP("udp", nil, net.UDPAddrFromAddrPort(l.address))
+		if err != nil {
+			return err
+		}
+		if err := setBuffers(conn); err != nil {
+			conn.Close()
+			return err
+		}
+		l.conn = conn
+	}
+	_, err := l.conn.Write(encode(datagram{ClientRequest: &request}))
+	return err
+}
+
+// read waits for the reply with this serial. It skips late replies to earlier requests.
+func (l *link) read(serial int64, timeout time.Duration) (clientReply, error) {
+	if err := l.conn.SetReadDeadline(time.Now().Add(timeout)); err != nil {
+		return clientReply{}, err
+	}
+	buffer := make([]byte, maxDatagram)
+	for {
+		size, err := l.conn.Read(buffer)
+		if err != nil {
+			return clientReply{}, err
+		}
+		var d datagram
+		if err := json.Unmarshal(buffer[:size], &d); err != nil {
+			return clientReply{}, err
+		}
+		if d.ClientReply != nil && d.ClientReply.Serial == serial {
+			return *d.ClientReply, nil
+		}
+	}
 }
 
 // The picture is the first box of Figure 2, with a column for each server.
@@ -1936,9 +2024,14 @@ func newRow(label string) row {
 
 // draw returns the picture of these servers. One that has no view keeps its column.
 func draw(ids []int, views map[int]view) string {
-	cellWidth := min(maxCellWidth, (screenWidth-labelWidth)/len(ids)-1)
+	columnWidth := (screenWidth - labelWidth) / len(ids)
+	cellWidth := min(columnWidth-len(" "), maxCellWidth)
+
+	rows := stateRows(ids, views)
+	rows = append(rows, leaderRows(ids, views)...)
+	rows = append(rows, labRows(views)...)
 	var lines []string
-	for _, r := range slices.Concat(stateRows(ids, views), leaderRows(ids, views), labRows(views)) {
+	for _, r := range rows {
 		if len(r.cells) > 0 {
 			lines = append(lines, r.format(ids, cellWidth))
 		}
@@ -1950,27 +2043,29 @@ func draw(ids []int, views map[int]view) string {
 		lastIndex = max(lastIndex, v.LastIndex)
 	}
 	room := screenHeight - len(lines)
-	for index := max(1, lastIndex-room+1); index <= lastIndex; index++ {
-		lines = append(lines, logRow(index, views, cellWidth).format(ids, cellWidth))
+	firstIndex := max(1, lastIndex-room+1)
+	for index := firstIndex; index <= lastIndex; index++ {
+		r := logRow(index, views, cellWidth)
+		lines = append(lines, r.format(ids, cellWidth))
 	}
 	return strings.Join(lines, "\n")
 }
 
 func stateRows(ids []int, views map[int]view) []row {
-	name := newRow("")
-	role := newRow("role")
+	names := newRow("")
+	roles := newRow("role")
 	currentTerm := newRow("currentTerm")
 	votedFor := newRow("votedFor")
 	commitIndex := newRow("commitIndex")
 	timeoutIn := newRow("timeout in")
 	for _, id := range ids {
-		name.cells[id] = serverName(id)
+		names.cells[id] = serverName(id)
 		v, ok := views[id]
 		if !ok {
-			role.cells[id] = "no answer"
+			roles.cells[id] = "no answer"
 			continue
 		}
-		role.cells[id] = string(v.Role)
+		roles.cells[id] = string(v.Role)
 		currentTerm.cells[id] = strconv.Itoa(v.CurrentTerm)
 		if v.VotedFor != none {
 			votedFor.cells[id] = serverName(v.VotedFor)
@@ -1980,7 +2075,7 @@ func stateRows(ids []int, views map[int]view) []row {
 			timeoutIn.cells[id] = strconv.Itoa(v.TimeoutIn)
 		}
 	}
-	return []row{name, role, currentTerm, votedFor, commitIndex, timeoutIn}
+	return []row{names, roles, currentTerm, votedFor, commitIndex, timeoutIn}
 }
 
 // leaderRows puts what a leader knows about a follower into that follower's column.
@@ -2048,22 +2143,20 @@ func clip(text string, width int) string {
 	return string(runes[:width-2]) + ".."
 }
 
-// live draws the picture again and again, in the same place.
-func live(c *client) error {
+// live draws the picture again and again, in the same place, until a person ends the program.
+func live(c *client) {
 	const (
 		cursorHome = "\x1b[H"
 		clearLine  = "\x1b[K"
 		clearBelow = "\x1b[J"
 	)
-	frames := time.Tick(200 * time.Millisecond)
-	for {
-		views, err := c.look(c.ids)
-		if err != nil {
-			return err
+	for range time.Tick(200 * time.Millisecond) {
+		picture := draw(c.ids, c.views(c.ids))
+		fmt.Print(cursorHome)
+		for _, line := range strings.Split(picture, "\n") {
+			fmt.Println(line + clearLine)
 		}
-		picture := strings.ReplaceAll(draw(c.ids, views)+"\n", "\n", clearLine+"\n")
-		fmt.Print(cursorHome + picture + clearBelow)
-		<-frames
+		fmt.Print(clearBelow)
 	}
 }
 
@@ -2087,123 +2180,132 @@ start 2,3        start them again, with the flags of this terminal
 quit, exit       leave, and end the servers of this terminal
 @2 COMMAND       give a command to server 2 alone`
 
-// A console prints one answer to each line. An error is an answer, too, so it goes to the standard
-// output, where a script finds it in order.
+// A console prints one outcome for each line. That goes to the standard output even if it is an
+// error, so that a script finds the outcomes in order.
 type console struct {
-	client  *client
-	id      int      // the one server that this terminal is for, or none
-	cluster *cluster // the processes that this terminal has started (chapter 12), or nil
-}
+	client    *client
+	addresses map[int]netip.AddrPort
+	id        int      // the one server that this terminal is for, or none
+	cluster   *cluster // the processes that this terminal has started (chapter 12), or nil
 
-// errReported stands for an error that has been printed already.
-var errReported = errors.New("see above")
+	failed atomic.Bool // A command has failed. This decides the exit code.
+}
 
 // readLines carries out commands until the input ends or a person quits.
 func (c *console) readLines(input *os.File) error {
-	var outcome error
 	reader := bufio.NewReader(input)
 	for {
 		line, err := reader.ReadString('\n')
-		if errors.Is(err, io.EOF) && line == "" {
-			return outcome
+		if err == io.EOF && line == "" {
+			return nil
 		}
-		if err != nil && !errors.Is(err, io.EOF) {
+		if err != nil && err != io.EOF {
 			return err
 		}
-		if isCutByTerminal(line, input) {
-			fmt.Println("error: the terminal has cut this line; use a pipe for it")
-			outcome = errReported
+		if err := checkTyping(line, input); err != nil {
+			c.printError(err)
 			continue
 		}
 		line = strings.TrimSpace(line)
 		if line == "quit" || line == "exit" {
-			return outcome
+			return nil
 		}
 		if line == "" || strings.HasPrefix(line, "#") {
 			continue
 		}
-		if err := c.do(line); err != nil {
-			outcome = err
+		if err := c.execute(line); err != nil {
+			c.printError(err)
 		}
 	}
 }
 
-// isCutByTerminal reports whether a line is as long as a Linux terminal allows. The terminal drops
-// the rest without a word, and half a value must not be stored.
-func isCutByTerminal(line string, input *os.File) bool {
+// checkTyping returns an error if a terminal has passed on something else than a person meant.
+func checkTyping(line string, input *os.File) error {
+	if strings.Contains(line, "\x1b") {
+		return errors.New("arrow keys do not work here; for line editing, use rlwrap go run .")
+	}
+	// Linux silently drops the rest of a longer line, and half a value must not be stored.
 	const terminalLimit = 4096
 	if len(line) != terminalLimit {
-		return false
+		return nil
 	}
 	info, err := input.Stat()
-	return err == nil && info.Mode()&os.ModeCharDevice != 0
-}
-
-// do carries out a line, and prints the outcome. It returns nil or errReported.
-func (c *console) do(line string) error {
-	answers, err := c.execute(line)
 	if err != nil {
-		fmt.Println("error:", err)
-		return errReported
+		return err
 	}
-	fmt.Println(summary(answers))
-	for _, a := range answers {
-		if a.err != nil {
-			return errReported
-		}
+	if info.Mode()&os.ModeCharDevice != 0 {
+		return errors.New("the terminal has cut this line; use a pipe for it")
 	}
 	return nil
 }
 
-// summary returns one line for each server, or a single line if they all say the same.
-func summary(answers []answer) string {
-	var lines []string
+func (c *console) printError(err error) {
+	fmt.Println("error:", err)
+	c.failed.Store(true)
+}
+
+// printAnswers prints one line for each server, or a single line if they all say the same.
+func (c *console) printAnswers(answers []answer) {
 	allSame := true
 	for _, a := range answers {
-		lines = append(lines, fmt.Sprintf("S%d: %s", a.id, a))
-		if !isSameAnswer(a, answers[0]) {
+		if a.result != answers[0].result || a.String() != answers[0].String() {
 			allSame = false
+		}
+		if a.err != nil {
+			c.failed.Store(true)
 		}
 	}
 	if allSame {
-		return answers[0].String()
+		fmt.Println(answers[0])
+		return
 	}
-	return strings.Join(lines, "\n")
+	for _, a := range answers {
+		fmt.Printf("S%d: %s\n", a.id, a)
+	}
 }
 
-// execute carries out a line, and returns at least one answer or an error.
-func (c *console) execute(line string) ([]answer, error) {
-	if strings.Contains(line, "\x1b") {
-		return nil, errors.New("arrow keys do not work here; for line editing, use rlwrap go run .")
+// String returns the answer as a person sees it.
+func (a answer) String() string {
+	if a.err != nil {
+		return "error: " + a.err.Error()
 	}
+	return a.result
+}
+
+// execute carries out a line. It either prints the outcome or returns an error.
+func (c *console) execute(line string) error {
 	targets, command, err := c.splitTargets(line)
 	if err != nil {
-		return nil, err
+		return err
 	}
 	if err := checkText(command); err != nil {
-		return nil, err
+		return err
 	}
 	verb, argument := firstWord(command)
 	switch verb {
 	case "help":
-		return []answer{{result: help}}, nil
+		fmt.Println(help)
+		return nil
 	case "look":
 		return c.look(targets, argument)
 	case "tick":
 		return c.tick(targets, argument)
 	case "kill":
-		return c.changeProcesses(targets, argument, (*cluster).kill)
+		return c.kill(targets, argument)
 	case "start":
-		return c.changeProcesses(targets, argument, (*cluster).start)
+		return c.start(targets, argument)
 	}
+
 	if len(targets) > 0 || isControl(command) {
-		return c.askServers(targets, command), nil
+		c.printAnswers(c.askSettled(c.orOwnServers(targets), command))
+		return nil
 	}
 	result, err := c.client.askLeader(command)
 	if err != nil {
-		return nil, err
+		return err
 	}
-	return []answer{{result: result}}, nil
+	fmt.Println(result)
+	return nil
 }
 
 // splitTargets takes a line such as "@2,3 freeze" apart. A line without @ has no targets.
@@ -2213,24 +2315,19 @@ func (c *console) splitTargets(line string) (targets []int, command string, err 
 		return nil, line, nil
 	}
 	list, command := firstWord(rest)
-	targets, err = parseServers(list, c.client.addresses)
-	return targets, command, err
-}
-
-// askServers gives a command to the targets, or else to the servers of this terminal. It lets them
-// settle before and after, so that a command such as cut never overtakes a message.
-func (c *console) askServers(targets []int, command string) []answer {
-	if len(targets) == 0 {
-		targets = c.ownServers()
+	targets, err = parseServers(list, c.addresses)
+	if err != nil {
+		return nil, "", err
 	}
-	c.client.settle()
-	answers := c.client.askEach(targets, command, answerTimeout)
-	c.client.settle()
-	return answers
+	return targets, command, nil
 }
 
-// ownServers returns the servers that run in this terminal, or all servers if none does.
-func (c *console) ownServers() []int {
+// orOwnServers returns the targets. Without any, it returns the servers that run in this terminal,
+// or all servers if none does.
+func (c *console) orOwnServers(targets []int) []int {
+	if len(targets) > 0 {
+		return targets
+	}
 	if c.id != none {
 		return []int{c.id}
 	}
@@ -2242,71 +2339,99 @@ func (c *console) ownServers() []int {
 	return c.client.ids
 }
 
+// askSettled asks these servers, and lets all servers settle before and after. So in a script, a
+// command such as cut does not overtake the messages of the command before it.
+func (c *console) askSettled(ids []int, command string) []answer {
+	c.client.settle()
+	answers := c.client.askEach(ids, command, answerTimeout)
+	c.client.settle()
+	return answers
+}
+
 // look draws the targets, or else all servers.
-func (c *console) look(targets []int, argument string) ([]answer, error) {
+func (c *console) look(targets []int, argument string) error {
 	if argument != "" {
-		return nil, errors.New("look takes no argument")
+		return errors.New("look takes no argument")
 	}
 	if len(targets) == 0 {
 		targets = c.client.ids
 	}
 	c.client.settle()
-	views, err := c.client.look(targets)
-	if err != nil {
-		return nil, err
-	}
+	views := c.client.views(targets)
 	if len(views) == 0 {
-		return nil, errors.New("no answer; are the servers running, with this -n?")
+		return errors.New("no answer; are the servers running, with this -n?")
 	}
-	return []answer{{result: draw(targets, views)}}, nil
+	fmt.Println(draw(targets, views))
+	return nil
 }
 
 // tick lets ticks pass one by one, so that the messages of one tick arrive before the next.
-func (c *console) tick(targets []int, argument string) ([]answer, error) {
+func (c *console) tick(targets []int, argument string) error {
 	const maxTicks = 1000
 	if argument == "" {
 		argument = "1"
 	}
 	count, err := strconv.Atoi(argument)
 	if err != nil || count < 1 || count > maxTicks {
-		return nil, fmt.Errorf("tick needs a number from 1 to %d, or no argument", maxTicks)
+		return fmt.Errorf("tick needs a number from 1 to %d, or no argument", maxTicks)
 	}
-	if len(targets) == 0 {
-		targets = c.ownServers()
-	}
-	answers := make([]answer, len(targets))
+	ids := c.orOwnServers(targets)
+	answers := make([]answer, len(ids))
 	for range count {
-		for i, a := range c.askServers(targets, "tick") {
+		for i, a := range c.askSettled(ids, "tick") {
 			if answers[i].err == nil { // A server's first error stays its answer.
 				answers[i] = a
 			}
 		}
 	}
-	return answers, nil
+	c.printAnswers(answers)
+	return nil
 }
 
-// changeProcesses kills or starts the servers in a list.
-func (c *console) changeProcesses(targets []int, list string, change func(*cluster, int) error) ([]answer, error) {
+func (c *console) kill(targets []int, list string) error {
+	ids, err := c.parseProcesses(targets, list)
+	if err != nil {
+		return err
+	}
+	c.client.settle()
+	var answers []answer
+	for _, id := range ids {
+		answers = append(answers, okOrError(id, c.cluster.kill(id)))
+	}
+	c.printAnswers(answers)
+	return nil
+}
+
+func (c *console) start(targets []int, list string) error {
+	ids, err := c.parseProcesses(targets, list)
+	if err != nil {
+		return err
+	}
+	c.client.settle()
+	var answers []answer
+	for _, id := range ids {
+		answers = append(answers, okOrError(id, c.cluster.start(id)))
+	}
+	c.printAnswers(answers)
+	return nil
+}
+
+// parseProcesses returns the servers that kill or start is about.
+func (c *console) parseProcesses(targets []int, list string) ([]int, error) {
 	if c.cluster == nil {
 		return nil, errors.New("this works only in the terminal that has started the cluster")
 	}
 	if len(targets) > 0 {
 		return nil, errors.New("this takes no @; name the servers after it")
 	}
-	ids, err := parseServers(list, c.client.addresses)
+	return parseServers(list, c.addresses)
+}
+
+func okOrError(id int, err error) answer {
 	if err != nil {
-		return nil, err
+		return answer{id: id, err: err}
 	}
-	c.client.settle()
-	var answers []answer
-	for _, id := range ids {
-		if err := change(c.cluster, id); err != nil {
-			answers = append(answers, answer{id: id, err: err})
-		} else {
-			answers = append(answers, answer{id: id, result: "ok"})
-		}
-	}
-	return answers, nil
+	return answer{id: id, result: "ok"}
 }
 
 // ---- 12. Main -----------------------------------------------------------------------------------
@@ -2321,21 +2446,31 @@ func main() {
 		log.Println("error:", err)
 		os.Exit(2)
 	}
-	if err := run(o); err != nil {
-		if !errors.Is(err, errReported) {
-			log.Println("error:", err)
-		}
+
+	c := &console{client: newClient(o.addresses, o.tickLength), addresses: o.addresses, id: o.id}
+	err = run(o, c)
+	var exit *exec.ExitError
+	if errors.As(err, &exit) && exit.Exited() {
+		os.Exit(1) // A server of the cluster did not start, and has said why.
+	}
+	if err != nil {
+		log.Fatalln("error:", err)
+	}
+	if c.failed.Load() {
 		os.Exit(1)
 	}
 }
 
-func run(o options) error {
-	c := &console{client: newClient(o.addresses, o.tickLength), id: o.id}
+func run(o options, c *console) error {
 	switch {
 	case o.live:
-		return live(c.client)
+		live(c.client)
+		return nil
 	case o.command != "":
-		return c.do(o.command)
+		if err := c.execute(o.command); err != nil {
+			c.printError(err)
+		}
+		return nil
 	case o.id != none:
 		return runServer(o, c)
 	default:
@@ -2346,7 +2481,7 @@ func run(o options) error {
 // runServer runs one server in this process, until it fails or its console ends. A server has no
 // orderly shutdown, and needs none: the process just ends, as it would in a crash.
 func runServer(o options, c *console) error {
-	// A server's goroutines take turns. On one processor, they need not wake each other's threads.
+	// This is only for speed. A server's goroutines take turns, which is cheaper on one processor.
 	runtime.GOMAXPROCS(1)
 
 	// The port comes first. If the same server is running already, its file must not be touched.
@@ -2354,14 +2489,21 @@ func runServer(o options, c *console) error {
 	if err != nil {
 		return err
 	}
-	h, err := openHost(o, sock)
+	w := newWires(sock)
+	h, err := openHost(o, w)
 	if err != nil {
 		return err
 	}
+	l := &lab{host: h, wires: w, frozen: o.freeze}
+	l.watch(o.watch)
+	h.server.narrate = l.narrate
+
 	log.Printf("S%d is process %d at %v; entries in %s: %d",
 		o.id, os.Getpid(), o.addresses[o.id], o.dir, h.server.lastLogIndex())
+	if o.sayReady {
+		fmt.Println("ready")
+	}
 
-	l := newLab(h, o.freeze, o.watch)
 	packets := make(chan packet, maxWaitingPackets)
 	ended := make(chan error)
 	go func() { ended <- sock.read(packets) }()
@@ -2374,9 +2516,6 @@ func runServer(o options, c *console) error {
 	}
 	return nil
 }
-
-// maxWaitingPackets is about the most that one step takes. More wait in the socket's buffer.
-const maxWaitingPackets = 1024
 
 // openHost returns a host with the state from its file. The file stays open until the process ends.
 func openHost(o options, n network) (*host, error) {
@@ -2398,9 +2537,12 @@ func openHost(o options, n network) (*host, error) {
 		return nil, err
 	}
 	random := rand.New(rand.NewPCG(rand.Uint64(), rand.Uint64()))
-	return newHost(newServer(o.id, peers, saved, random), newDisk(file, saved), n, o.addresses), nil
+	s := newServer(o.id, peers, saved, random)
+	d := newDisk(file, saved)
+	return newHost(s, d, n, o.addresses), nil
 }
 
+// isNullDevice reports whether a file is known to be /dev/null.
 func isNullDevice(file *os.File) bool {
 	if runtime.GOOS == "windows" {
 		return false // There, os.SameFile takes every console and pipe for the null device.
@@ -2450,13 +2592,12 @@ func (c *cluster) start(id int) error {
 	if err != nil {
 		return err
 	}
-	args := append([]string{"-id", strconv.Itoa(id)}, c.flags...)
+	args := append([]string{"-id", strconv.Itoa(id), "-ready"}, c.flags...)
 	cmd := exec.Command(program, args...)
 	cmd.Stderr = os.Stderr
 	// This pipe stays open as long as the console lives. However the console ends, the server then
 	// sees the end of its input, and ends, too.
-	input, err := cmd.StdinPipe()
-	if err != nil {
+	if _, err := cmd.StdinPipe(); err != nil {
 		return err
 	}
 	output, err := cmd.StdoutPipe()
@@ -2466,25 +2607,18 @@ func (c *cluster) start(id int) error {
 	if err := cmd.Start(); err != nil {
 		return err
 	}
+	if _, err := bufio.NewReader(output).ReadString('\n'); err != nil {
+		// The process has ended before it was ready. Its exit status says more than this error.
+		if waitErr := cmd.Wait(); waitErr != nil {
+			err = waitErr
+		}
+		return fmt.Errorf("server %d did not start: %w", id, err)
+	}
 
 	p := &process{cmd: cmd, ended: make(chan struct{})}
 	c.processes[id] = p
 	go p.wait(id)
-	if err := ping(input, output); err != nil {
-		<-p.ended
-		return fmt.Errorf("server %d has not started; %w", id, errReported)
-	}
 	return nil
-}
-
-// ping waits for the console of a server, which answers only once the server has its port and has
-// read its file. An error means that the process has ended.
-func ping(input io.Writer, output io.Reader) error {
-	if _, err := fmt.Fprintln(input, "help"); err != nil {
-		return err
-	}
-	_, err := bufio.NewReader(output).ReadString('\n')
-	return err
 }
 
 // wait waits for the end of the process. A server that stops says why, but one that a signal ends
@@ -2551,6 +2685,7 @@ type options struct {
 	tickLength time.Duration
 	freeze     bool
 	watch      watchLevel
+	sayReady   bool
 	live       bool   // draw a cluster that is running already
 	command    string // for a cluster that is running already, or empty
 }
@@ -2568,6 +2703,7 @@ func parseOptions(args []string) (options, error) {
 	flags.StringVar(&o.dir, "dir", "data", "the `directory` of the servers' files")
 	flags.DurationVar(&o.tickLength, "tick", 50*time.Millisecond, "the `length` of a tick; 10ms is as in the paper")
 	flags.BoolVar(&o.freeze, "freeze", false, "begin with clocks that stand still")
+	flags.BoolVar(&o.sayReady, "ready", false, "for programs: with -id, print ready when the server is")
 	flags.Func("watch", "the `level`: narrate nothing (0), events (1, the default) or all (2)", o.setWatch)
 	flags.Func("id", "start only the server with this `number`, and its console", o.setID)
 
@@ -2663,7 +2799,7 @@ func parsePeers(list string) (map[int]netip.AddrPort, error) {
 			if id == otherID || address == other {
 				return nil, fmt.Errorf("-peers has the number or the address of %q twice", peer)
 			}
-			if !isReachable(address.Addr(), other.Addr()) {
+			if !isSameKind(address.Addr(), other.Addr()) {
 				return nil, fmt.Errorf("-peers has %v and %v, which cannot reach each other", address, other)
 			}
 		}
@@ -2674,8 +2810,11 @@ func parsePeers(list string) (map[int]netip.AddrPort, error) {
 
 func parsePeer(peer string) (id int, address netip.AddrPort, err error) {
 	idText, hostPort, ok := strings.Cut(peer, "=")
+	if !ok {
+		return none, netip.AddrPort{}, errors.New("want N=HOST:PORT")
+	}
 	id, err = strconv.Atoi(idText)
-	if !ok || err != nil || id < 1 || id > maxServers {
+	if err != nil || id < 1 || id > maxServers {
 		return none, netip.AddrPort{}, fmt.Errorf("want N=HOST:PORT, with N from 1 to %d", maxServers)
 	}
 	resolved, err := net.ResolveUDPAddr("udp", hostPort)
@@ -2689,8 +2828,8 @@ func parsePeer(peer string) (id int, address netip.AddrPort, err error) {
 	return id, netip.AddrPortFrom(ip, uint16(resolved.Port)), nil
 }
 
-// isReachable reports whether two addresses are of the same kind. It is easy to mix kinds by
-// accident: on Debian, a machine resolves its own name to a loopback address.
-func isReachable(a, b netip.Addr) bool {
+// isSameKind reports whether two addresses are both loopback or both not, and of one IP version.
+// It is easy to mix kinds by accident: on Debian, a machine's own name means a loopback address.
+func isSameKind(a, b netip.Addr) bool {
 	return a.IsLoopback() == b.IsLoopback() && a.Is4() == b.Is4()
 }

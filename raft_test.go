@@ -94,7 +94,7 @@ func newTestServer(given state) *server {
 	s.votes = map[int]bool{}
 	s.followers = map[int]*progress{}
 	for _, peer := range s.peers {
-		s.followers[peer] = &progress{nextIndex: len(given.Log) + 1, dueAt: farAway}
+		s.followers[peer] = &progress{nextIndex: len(given.Log) + 1, heartbeatAt: farAway}
 	}
 	switch s.role {
 	case candidate:
@@ -200,6 +200,14 @@ func compare[T any](t *testing.T, situation string, got, want T) {
 	t.Helper()
 	if !reflect.DeepEqual(got, want) {
 		t.Errorf("%s\ngot  %+v\nwant %+v", situation, got, want)
+	}
+}
+
+// expectError reports an error that is missing, or that does not tell a person what it should.
+func expectError(t *testing.T, situation string, err error, want string) {
+	t.Helper()
+	if err == nil || !strings.Contains(err.Error(), want) {
+		t.Errorf("%.100s\ngot  %v\nwant an error with %q", situation, err, want)
 	}
 }
 
@@ -932,9 +940,9 @@ func TestBecomeLeader(t *testing.T) {
 // TestReplicate has a leader with the log 1 2 5 5, and looks at what its follower S2 gets.
 func TestReplicate(t *testing.T) {
 	type known struct { // what the leader knows about S2
-		NextIndex int
-		SentUpTo  int
-		DueIn     int // ticks
+		NextIndex    int
+		InFlightUpTo int
+		HeartbeatIn  int // ticks
 	}
 	type part struct {
 		PrevLogIndex int
@@ -942,9 +950,9 @@ func TestReplicate(t *testing.T) {
 		Entries      []int
 	}
 	type result struct {
-		Messages []part
-		SentUpTo int
-		DueIn    int // ticks
+		Messages     []part
+		InFlightUpTo int
+		HeartbeatIn  int // ticks
 	}
 	rows := []struct {
 		rule  string
@@ -953,57 +961,57 @@ func TestReplicate(t *testing.T) {
 	}{
 		{
 			rule:  "[Lead1] A follower that lacks nothing gets no message before the heartbeat is due",
-			given: known{NextIndex: 5, SentUpTo: 4, DueIn: 1},
-			want:  result{SentUpTo: 4, DueIn: 1},
+			given: known{NextIndex: 5, InFlightUpTo: 4, HeartbeatIn: 1},
+			want:  result{InFlightUpTo: 4, HeartbeatIn: 1},
 		},
 		{
 			rule:  "[Lead1] When it is due, the follower gets a message without entries",
-			given: known{NextIndex: 5, SentUpTo: 4, DueIn: 0},
+			given: known{NextIndex: 5, InFlightUpTo: 4, HeartbeatIn: 0},
 			want: result{
-				Messages: []part{{PrevLogIndex: 4, PrevLogTerm: 5}},
-				SentUpTo: 4,
-				DueIn:    heartbeatInterval,
+				Messages:     []part{{PrevLogIndex: 4, PrevLogTerm: 5}},
+				InFlightUpTo: 4,
+				HeartbeatIn:  heartbeatInterval,
 			},
 		},
 		{
 			rule:  "[Lead3] A follower that lacks entries gets them at once, from nextIndex on",
-			given: known{NextIndex: 3, SentUpTo: 2, DueIn: 1},
+			given: known{NextIndex: 3, InFlightUpTo: 2, HeartbeatIn: 1},
 			want: result{
-				Messages: []part{{PrevLogIndex: 2, PrevLogTerm: 2, Entries: []int{5, 5}}},
-				SentUpTo: 4,
-				DueIn:    heartbeatInterval,
+				Messages:     []part{{PrevLogIndex: 2, PrevLogTerm: 2, Entries: []int{5, 5}}},
+				InFlightUpTo: 4,
+				HeartbeatIn:  heartbeatInterval,
 			},
 		},
 		{
 			rule:  "[Lead3] A single entry is enough for that",
-			given: known{NextIndex: 4, SentUpTo: 3, DueIn: 1},
+			given: known{NextIndex: 4, InFlightUpTo: 3, HeartbeatIn: 1},
 			want: result{
-				Messages: []part{{PrevLogIndex: 3, PrevLogTerm: 5, Entries: []int{5}}},
-				SentUpTo: 4,
-				DueIn:    heartbeatInterval,
+				Messages:     []part{{PrevLogIndex: 3, PrevLogTerm: 5, Entries: []int{5}}},
+				InFlightUpTo: 4,
+				HeartbeatIn:  heartbeatInterval,
 			},
 		},
 		{
 			rule:  "Not in the figure: while the leader waits for a reply, it sends no entries",
-			given: known{NextIndex: 3, SentUpTo: 3, DueIn: 1},
-			want:  result{SentUpTo: 3, DueIn: 1},
+			given: known{NextIndex: 3, InFlightUpTo: 3, HeartbeatIn: 1},
+			want:  result{InFlightUpTo: 3, HeartbeatIn: 1},
 		},
 		{
 			rule:  "Not in the figure: but they may be lost, so the next heartbeat has them again",
-			given: known{NextIndex: 4, SentUpTo: 4, DueIn: 0},
+			given: known{NextIndex: 4, InFlightUpTo: 4, HeartbeatIn: 0},
 			want: result{
-				Messages: []part{{PrevLogIndex: 3, PrevLogTerm: 5, Entries: []int{5}}},
-				SentUpTo: 4,
-				DueIn:    heartbeatInterval,
+				Messages:     []part{{PrevLogIndex: 3, PrevLogTerm: 5, Entries: []int{5}}},
+				InFlightUpTo: 4,
+				HeartbeatIn:  heartbeatInterval,
 			},
 		},
 		{
 			rule:  "[Lead3] Before the first entry is the placeholder at index 0",
-			given: known{NextIndex: 1, DueIn: 1},
+			given: known{NextIndex: 1, HeartbeatIn: 1},
 			want: result{
-				Messages: []part{{PrevLogIndex: 0, PrevLogTerm: 0, Entries: []int{1, 2, 5, 5}}},
-				SentUpTo: 4,
-				DueIn:    heartbeatInterval,
+				Messages:     []part{{PrevLogIndex: 0, PrevLogTerm: 0, Entries: []int{1, 2, 5, 5}}},
+				InFlightUpTo: 4,
+				HeartbeatIn:  heartbeatInterval,
 			},
 		},
 	}
@@ -1012,10 +1020,10 @@ func TestReplicate(t *testing.T) {
 			s := newTestServer(state{Role: leader, CurrentTerm: 5, VotedFor: 1, Log: []int{1, 2, 5, 5}})
 			p := s.followers[2]
 			p.nextIndex = row.given.NextIndex
-			p.sentUpTo = row.given.SentUpTo
-			p.dueAt = s.now + row.given.DueIn
+			p.inFlightUpTo = row.given.InFlightUpTo
+			p.heartbeatAt = s.now + row.given.HeartbeatIn
 			messages := takeStep(s)
-			got := result{SentUpTo: p.sentUpTo, DueIn: p.dueAt - s.now}
+			got := result{InFlightUpTo: p.inFlightUpTo, HeartbeatIn: p.heartbeatAt - s.now}
 			for _, m := range messagesTo(2, messages) {
 				if m.AppendEntries == nil {
 					t.Errorf("a leader sends AppendEntries, and not %s", textOf(m))
@@ -1104,7 +1112,7 @@ func TestAppendEntriesReply(t *testing.T) {
 			p := s.followers[2]
 			p.nextIndex = row.given.NextIndex
 			p.matchIndex = row.given.MatchIndex
-			p.sentUpTo = 10 // All entries are under way, so only a refusal makes the leader send more.
+			p.inFlightUpTo = 10 // All entries are under way, so only a refusal makes the leader send more.
 			s.receive(message{From: 2, Term: row.gets.Term, AppendEntriesReply: &appendEntriesReply{
 				Success:      row.gets.Success,
 				MatchIndex:   row.gets.MatchIndex,
@@ -1129,15 +1137,15 @@ func TestReplyToFollower(t *testing.T) {
 	})
 }
 
-// TestOneCopy has a leader that has sent entry 1, and then again with entry 2, since no reply had
+// TestOneBatchInFlight has a leader that has sent entry 1, and then again with entry 2, since no reply had
 // come before the next heartbeat. Now the replies come, and the last one comes twice. Entry 3 must
 // leave once, and not before the second reply. Otherwise all later entries would travel twice, too.
-func TestOneCopy(t *testing.T) {
+func TestOneBatchInFlight(t *testing.T) {
 	rule := "Not in the figure: until the next heartbeat, no entries are sent while a reply is missing"
 	example(t, rule, func(t *testing.T) {
 		s := newTestServer(state{Role: leader, CurrentTerm: 5, VotedFor: 1, Log: []int{5, 5, 5}})
 		s.followers[2].nextIndex = 1
-		s.followers[2].sentUpTo = 2
+		s.followers[2].inFlightUpTo = 2
 		var sent []int // messages to S2 after each reply
 		for _, index := range []int{1, 2, 2} {
 			s.receive(message{From: 2, Term: 5, AppendEntriesReply: &appendEntriesReply{
@@ -1251,9 +1259,9 @@ func newTestHost(s *server, n network) *host {
 	return newHost(s, newDisk(io.Discard, s.persistentState), n, addresses)
 }
 
-func mustStep(t *testing.T, h *host) {
+func mustAdvance(t *testing.T, h *host) {
 	t.Helper()
-	if err := h.step(); err != nil {
+	if err := h.advance(); err != nil {
 		t.Fatal(err)
 	}
 }
@@ -1313,13 +1321,13 @@ func TestClients(t *testing.T) {
 			replies := mailbox{}
 			h := newTestHost(s, replies)
 			h.receiveRequest(client, clientRequest{Client: "c2", Serial: 1, Command: "set x 1"})
-			mustStep(t, h)
+			mustAdvance(t, h)
 			situation := fmt.Sprintf("%v gets a command", row.given)
 			if row.then != nil {
 				situation += ", and then " + textOf(*row.then)
 				s.receive(*row.then)
 			}
-			mustStep(t, h)
+			mustAdvance(t, h)
 			got := result{Log: termsOf(s.log[1:])}
 			for _, reply := range replies[client] {
 				if reply.Client == "c2" && reply.Serial == 1 {
@@ -1363,7 +1371,7 @@ func TestRepeatedRequests(t *testing.T) {
 			h.server.receive(message{From: 2, Term: 5, AppendEntriesReply: &appendEntriesReply{
 				Success: true, MatchIndex: 2,
 			}})
-			mustStep(t, h)
+			mustAdvance(t, h)
 			compare(t, fmt.Sprintf("incr n, with the serials %v", row.serials), replies, row.want)
 		})
 	}
@@ -1378,11 +1386,11 @@ type notebook struct {
 	applied   []string
 }
 
-func (n *notebook) transmit(m message) {
+func (n *notebook) send(m message) {
 	if m.AppendEntries != nil {
 		n.done = append(n.done, "entries")
 	} else {
-		n.done = append(n.done, "vote")
+		n.done = append(n.done, "reply")
 	}
 }
 
@@ -1397,7 +1405,7 @@ func (n *notebook) apply(command string) error {
 	return nil
 }
 
-// TestPerform has a server with a vote and entries in its outbox, and a command to apply.
+// TestPerform has a server with a reply and entries in its outbox, and a command to apply.
 func TestPerform(t *testing.T) {
 	type result struct {
 		Done      []string
@@ -1413,7 +1421,7 @@ func TestPerform(t *testing.T) {
 	}{
 		{
 			rule: "[Persist] The state is saved before the server responds; only AppendEntries does not wait",
-			want: result{Done: []string{"entries", "save", "vote", "apply"}, SavedUpTo: 1},
+			want: result{Done: []string{"entries", "save", "reply", "apply"}, SavedUpTo: 1},
 		},
 		{
 			rule:      "[Persist] If the disk fails, the server does not respond",
@@ -1426,12 +1434,12 @@ func TestPerform(t *testing.T) {
 			s := newTestServer(state{CurrentTerm: 1, Log: []int{1}})
 			s.savedUpTo = 0
 			s.commitIndex = 1
-			s.send(3, message{RequestVoteReply: &requestVoteReply{}})
-			s.send(2, message{AppendEntries: &appendEntries{}})
+			s.enqueue(3, message{RequestVoteReply: &requestVoteReply{}})
+			s.enqueue(2, message{AppendEntries: &appendEntries{}})
 			n := &notebook{saveError: row.saveError}
 			err := s.perform(n)
 			got := result{Done: n.done, Error: err, Outbox: len(s.outbox), SavedUpTo: s.savedUpTo}
-			compare(t, "the outbox has a vote and entries, and entry 1 is new and committed", got, row.want)
+			compare(t, "the outbox has a reply and entries, and entry 1 is new and committed", got, row.want)
 		})
 	}
 }
@@ -1441,13 +1449,13 @@ func TestPersist(t *testing.T) {
 	rows := []struct {
 		rule  string
 		given state
-		event func(s *server)
+		event func(t *testing.T, s *server)
 		want  string // what a server that starts again reads in the file
 	}{
 		{
 			rule:  "[Persist] A vote is written",
 			given: state{CurrentTerm: 5},
-			event: func(s *server) {
+			event: func(t *testing.T, s *server) {
 				s.receive(message{From: 2, Term: 5, RequestVote: &requestVote{CandidateID: 2}})
 			},
 			want: `term 5 vote 2 log []`,
@@ -1455,7 +1463,7 @@ func TestPersist(t *testing.T) {
 		{
 			rule:  "[Persist] A new term is written, even if nobody gets the vote",
 			given: state{CurrentTerm: 5, Log: []int{5}},
-			event: func(s *server) {
+			event: func(t *testing.T, s *server) {
 				s.receive(message{From: 2, Term: 6, RequestVote: &requestVote{CandidateID: 2}})
 			},
 			want: `term 6 vote 0 log ["5 c1 1 set x 1"]`,
@@ -1463,7 +1471,7 @@ func TestPersist(t *testing.T) {
 		{
 			rule:  "[Persist] New entries are written, and what they replace is gone",
 			given: state{CurrentTerm: 5, Log: []int{1, 2}},
-			event: func(s *server) {
+			event: func(t *testing.T, s *server) {
 				s.receive(message{From: 2, Term: 5, AppendEntries: &appendEntries{
 					LeaderID: 2, PrevLogIndex: 1, PrevLogTerm: 1, Entries: entriesAfter(1, 4, 5),
 				}})
@@ -1473,7 +1481,7 @@ func TestPersist(t *testing.T) {
 		{
 			rule:  "[Persist] If two leaders replace entries before one write, the file is like the log",
 			given: state{CurrentTerm: 4, Log: []int{1, 2, 2}},
-			event: func(s *server) {
+			event: func(t *testing.T, s *server) {
 				s.receive(message{From: 2, Term: 5, AppendEntries: &appendEntries{
 					LeaderID: 2, PrevLogIndex: 1, PrevLogTerm: 1, Entries: entriesAfter(1, 5),
 				}})
@@ -1486,7 +1494,7 @@ func TestPersist(t *testing.T) {
 		{
 			rule:  "[Persist] A leader writes its own entries, too",
 			given: state{Role: leader, CurrentTerm: 5, VotedFor: 1},
-			event: func(s *server) {
+			event: func(t *testing.T, s *server) {
 				if err := s.submit("c2 7 set y 1"); err != nil {
 					t.Error(err)
 				}
@@ -1496,7 +1504,7 @@ func TestPersist(t *testing.T) {
 		{
 			rule:  "[Persist] A candidate writes its new term, and the vote for itself",
 			given: state{CurrentTerm: 5},
-			event: func(s *server) {
+			event: func(t *testing.T, s *server) {
 				s.startElection()
 			},
 			want: `term 6 vote 1 log []`,
@@ -1510,7 +1518,7 @@ func TestPersist(t *testing.T) {
 			if err := d.save(s.persistentState, 0); err != nil {
 				t.Fatal(err)
 			}
-			row.event(s)
+			row.event(t, s)
 			if err := d.save(s.persistentState, s.savedUpTo); err != nil {
 				t.Fatal(err)
 			}
@@ -1528,14 +1536,14 @@ func TestNothingNew(t *testing.T) {
 	h := newTestHost(newTestServer(state{CurrentTerm: 5, Log: []int{1}}), mailbox{})
 	var file bytes.Buffer
 	h.disk.file = &file
-	mustStep(t, h)
+	mustAdvance(t, h)
 	compare(t, "after its start, a server writes", file.String(), "")
 
 	h.server.receive(message{From: 2, Term: 6, AppendEntries: &appendEntries{
 		LeaderID: 2, PrevLogIndex: 1, PrevLogTerm: 1, Entries: entriesAfter(1, 6),
 	}})
-	mustStep(t, h)
-	mustStep(t, h)
+	mustAdvance(t, h)
+	mustAdvance(t, h)
 	want := lineOf("term 6 vote 0") + lineOf("entry 2 6 c1 2 set x 2")
 	compare(t, "after a new term, a new entry and two steps, it has written", file.String(), want)
 }
@@ -1565,7 +1573,7 @@ func TestGuarantees(t *testing.T) {
 		example(t, row.rule, func(t *testing.T) {
 			h := newTestHost(newTestServer(row.given), mailbox{})
 			err := h.receiveMessage(message{From: 3, Term: 5, AppendEntries: row.event})
-			compare(t, row.given.String(), fmt.Sprint(err), row.want)
+			expectError(t, row.given.String(), err, row.want)
 		})
 	}
 }
@@ -1575,16 +1583,18 @@ func TestGuarantees(t *testing.T) {
 func TestGuaranteesInBatch(t *testing.T) {
 	example(t, "Figure 3 holds after each message, and not only after a step", func(t *testing.T) {
 		h := newTestHost(newTestServer(state{CurrentTerm: 5}), mailbox{})
+		commits := &appendEntries{LeaderID: 2, Entries: entriesAfter(0, 5), LeaderCommit: 1}
+		replaces := &appendEntries{LeaderID: 3, Entries: entriesAfter(0, 6)}
 		packets := make(chan packet, 2)
-		packets <- packet{datagram: datagram{Message: &message{From: 2, Term: 5, AppendEntries: &appendEntries{
-			LeaderID: 2, Entries: entriesAfter(0, 5), LeaderCommit: 1,
-		}}}}
-		packets <- packet{datagram: datagram{Message: &message{From: 3, Term: 6, AppendEntries: &appendEntries{
-			LeaderID: 3, Entries: entriesAfter(0, 6),
-		}}}}
-		got := fmt.Sprint(loop(h, nil, packets))
+		for _, m := range []message{
+			{From: 2, Term: 5, AppendEntries: commits},
+			{From: 3, Term: 6, AppendEntries: replaces},
+		} {
+			packets <- packet{datagram: datagram{Message: &m}}
+		}
+		err := loop(h, nil, packets)
 		want := "entry 1 was replaced, but a committed entry is never replaced"
-		compare(t, "two leaders replace an entry within a step, and it was committed", got, want)
+		expectError(t, "an entry is committed and replaced within a step", err, want)
 	})
 }
 
@@ -1644,7 +1654,7 @@ func (g *group) deliver() {
 				g.t.Fatalf("S%d stops: %v", id, err)
 			}
 		}
-		mustStep(g.t, h)
+		mustAdvance(g.t, h)
 	}
 }
 
@@ -1653,7 +1663,8 @@ func (g *group) send(_ netip.AddrPort, d datagram) {
 	g.t.Helper()
 	if d.Message != nil {
 		g.sendMessage(*d.Message)
-	} else if d.ClientReply.Serial == g.serial {
+	}
+	if d.ClientReply != nil && d.ClientReply.Serial == g.serial {
 		g.answer = answerOf(*d.ClientReply)
 	}
 }
@@ -1711,7 +1722,7 @@ func (g *group) elect(id int) {
 		s.now += maxElectionTimeout
 		s.electionAt += maxElectionTimeout
 		for _, p := range s.followers {
-			p.dueAt += maxElectionTimeout
+			p.heartbeatAt += maxElectionTimeout
 		}
 		if s.role != leader {
 			s.leaderID = none
@@ -1862,13 +1873,22 @@ func TestStateMachine(t *testing.T) {
 		{"set n -9223372036854775808", "ok"},
 		{"incr n -1", "error: the sum does not fit into 64 bits"},
 	}
-	m := newStore()
+	st := newStore()
 	for i, row := range rows {
-		got := answerOf(m.apply(clientRequest{Client: "c1", Serial: int64(i + 1), Command: row.command}))
+		got := applyTo(st, clientRequest{Client: "c1", Serial: int64(i + 1), Command: row.command})
 		if got != row.want {
 			t.Fatalf("%s\ngot  %s\nwant %s", row.command, got, row.want)
 		}
 	}
+}
+
+// applyTo applies a request, and returns the answer.
+func applyTo(st *store, request clientRequest) string {
+	reply, ok := st.apply(request)
+	if !ok {
+		return "no answer"
+	}
+	return answerOf(reply)
 }
 
 // answerOf is a reply as a person sees it.
@@ -1882,25 +1902,23 @@ func answerOf(reply clientReply) string {
 // TestRepeats gives the command "incr n" to one state machine, again and again.
 func TestRepeats(t *testing.T) {
 	rows := []struct {
-		rule       string
-		client     string
-		serial     int64
-		want       string
-		wantSerial int64 // of the answer
+		rule   string
+		client string
+		serial int64
+		want   string
 	}{
-		{rule: "a new command is carried out", client: "c1", serial: 1, want: "1", wantSerial: 1},
-		{rule: "the same serial gets the same answer", client: "c1", serial: 1, want: "1", wantSerial: 1},
-		{rule: "it was not carried out again", client: "c1", serial: 2, want: "2", wantSerial: 2},
-		{rule: "an older serial changes nothing, and has no answer of its own", client: "c1", serial: 1, want: "2", wantSerial: 2},
-		{rule: "each client has its own serials", client: "c2", serial: 1, want: "3", wantSerial: 1},
-		{rule: "serials may have gaps", client: "c2", serial: 9, want: "4", wantSerial: 9},
+		{rule: "a new command is carried out", client: "c1", serial: 1, want: "1"},
+		{rule: "the same serial gets the same answer", client: "c1", serial: 1, want: "1"},
+		{rule: "it was not carried out again", client: "c1", serial: 2, want: "2"},
+		{rule: "an older serial changes nothing", client: "c1", serial: 1, want: "no answer"},
+		{rule: "each client has its own serials", client: "c2", serial: 1, want: "3"},
+		{rule: "serials may have gaps", client: "c2", serial: 9, want: "4"},
 	}
-	m := newStore()
+	st := newStore()
 	for _, row := range rows {
-		reply := m.apply(clientRequest{Client: row.client, Serial: row.serial, Command: "incr n"})
-		if answerOf(reply) != row.want || reply.Serial != row.wantSerial {
-			t.Fatalf("%s\ngot  %s, serial %d\nwant %s, serial %d",
-				row.rule, answerOf(reply), reply.Serial, row.want, row.wantSerial)
+		got := applyTo(st, clientRequest{Client: row.client, Serial: row.serial, Command: "incr n"})
+		if got != row.want {
+			t.Fatalf("%s\ngot  %s\nwant %s", row.rule, got, row.want)
 		}
 	}
 }
@@ -1941,11 +1959,10 @@ func TestCheck(t *testing.T) {
 	}
 	for _, row := range rows {
 		err := row.request.check()
-		if row.want == "" && err != nil {
-			t.Errorf("%.100s\n%v", fmt.Sprint(row.request), err)
-		}
-		if row.want != "" && (err == nil || !strings.Contains(err.Error(), row.want)) {
-			t.Errorf("%.100s\ngot  %v\nwant %s", fmt.Sprint(row.request), err, row.want)
+		if row.want != "" {
+			expectError(t, row.request.String(), err, row.want)
+		} else if err != nil {
+			t.Errorf("%.100s\n%v", row.request, err)
 		}
 	}
 }
@@ -2065,12 +2082,12 @@ func TestWrongRecords(t *testing.T) {
 		{
 			problem: "a term without a vote",
 			records: []string{testHeader(1), "term 1"},
-			want:    "bad term or vote",
+			want:    "a term without a vote",
 		},
 		{
 			problem: "words after a vote",
 			records: []string{testHeader(1), "term 1 vote 2 3"},
-			want:    "bad term or vote",
+			want:    "bad vote",
 		},
 		{
 			problem: "a second vote in the same term",
@@ -2089,9 +2106,7 @@ func TestWrongRecords(t *testing.T) {
 			data += lineOf(record)
 		}
 		_, _, err := replay(data, testHeader(1))
-		if err == nil || !strings.Contains(err.Error(), row.want) {
-			t.Errorf("%s\ngot  %v\nwant an error with %q", row.problem, err, row.want)
-		}
+		expectError(t, row.problem, err, row.want)
 	}
 }
 
@@ -2215,22 +2230,22 @@ func TestMissingFile(t *testing.T) {
 
 // ---- T12. The wire ------------------------------------------------------------------------------
 
-// TestPortions has a leader whose follower lacks more entries than a datagram can carry: ten of the
+// TestFirstBatch has a leader whose follower lacks more entries than a datagram can carry: ten of the
 // longest commands, and a thousand short ones of a client with a long name. JSON writes some
 // characters as two bytes.
-func TestPortions(t *testing.T) {
+func TestFirstBatch(t *testing.T) {
 	for _, character := range []string{"a", `"`, `\`, "<", "é"} {
 		value := strings.Repeat(character, (maxCommand-len("set x "))/len(character))
-		testPortions(t, 10, clientRequest{Client: "c1", Serial: 1, Command: "set x " + value})
+		checkBatches(t, 10, clientRequest{Client: "c1", Serial: 1, Command: "set x " + value})
 	}
-	testPortions(t, 10_000, clientRequest{Client: "c", Serial: 1, Command: "get x"})
+	checkBatches(t, 10_000, clientRequest{Client: "c", Serial: 1, Command: "get x"})
 	for _, character := range []string{"a", `"`, `\`} {
 		name := strings.Repeat(character, 64)
-		testPortions(t, 1000, clientRequest{Client: name, Serial: 1, Command: "get x"})
+		checkBatches(t, 1000, clientRequest{Client: name, Serial: 1, Command: "get x"})
 	}
 }
 
-func testPortions(t *testing.T, number int, request clientRequest) {
+func checkBatches(t *testing.T, number int, request clientRequest) {
 	t.Helper()
 	s := newTestServer(state{Role: leader, CurrentTerm: math.MaxInt, VotedFor: 1})
 	for range number {
@@ -2331,10 +2346,10 @@ func TestDatagrams(t *testing.T) {
 	}
 }
 
-// TestHangingDisk has a loop that takes no ticks for a while, as if its disk hung. The ticks that
-// wait for it must be too few to start an election.
-func TestHangingDisk(t *testing.T) {
-	waiting := cap(startClock(time.Hour)) + 2 // One waits in the goroutine, and one in its ticker.
+// TestWaitingTicks is about a follower whose disk hangs. The ticks that wait meanwhile must be too
+// few to start an election.
+func TestWaitingTicks(t *testing.T) {
+	waiting := maxWaitingTicks + 2 // One more waits in the clock's goroutine, and one in its ticker.
 	if heartbeatInterval+waiting >= minElectionTimeout {
 		t.Errorf("%d ticks can wait for the disk, which is enough for an election", waiting)
 	}
@@ -2355,9 +2370,11 @@ func (c *counter) receive(netip.AddrPort, datagram) error {
 	return nil
 }
 
-func (c *counter) step() error {
-	return io.ErrShortWrite
+func (c *counter) advance() error {
+	return errStop
 }
+
+var errStop = errors.New("stop")
 
 // TestLoop has inputs that are waiting already. They must share one step, and its error must end
 // the loop.
@@ -2369,7 +2386,7 @@ func TestLoop(t *testing.T) {
 		packets <- packet{}
 	}
 	var got counter
-	if err := loop(&got, ticks, packets); !errors.Is(err, io.ErrShortWrite) {
+	if err := loop(&got, ticks, packets); !errors.Is(err, errStop) {
 		t.Errorf("the step fails, and the loop returns %v", err)
 	}
 	compare(t, "before the first step", got, counter{Ticks: 3, Datagrams: 3})
@@ -2577,16 +2594,16 @@ func (w *world) turn(n *node) {
 		input()
 	}
 	n.inbox = nil
-	err := n.host.step()
-	if err != nil && !errors.Is(err, errDies) {
-		w.fail("Step", "S%d stops: %v", n.id, err)
-	}
+	err := n.host.advance()
 	w.judge(n)
-	if err != nil {
+	switch {
+	case errors.Is(err, errDies):
 		w.crash(n)
-		return
+	case err != nil:
+		w.fail("Step", "S%d stops: %v", n.id, err)
+	default:
+		n.whenFree(func() { w.turn(n) })
 	}
-	n.whenFree(func() { w.turn(n) })
 }
 
 // send makes a node the network of its host. A datagram leaves at once, or when a write that has
@@ -2681,13 +2698,13 @@ type wire struct {
 }
 
 func (w *world) drawWeather() weather {
-	var n weather
-	n.lost = w.random.IntN(30)
-	n.doubled = w.random.IntN(30)
-	n.late = w.random.IntN(20)
-	n.shortened = w.random.IntN(50)
-	n.delay = w.upTo(3 * tickLength)
-	return n
+	return weather{
+		lost:      w.random.IntN(30),
+		doubled:   w.random.IntN(30),
+		late:      w.random.IntN(20),
+		shortened: w.random.IntN(50),
+		delay:     w.upTo(3 * tickLength),
+	}
 }
 
 // transmit delivers a datagram, more or less. What is on its way when the storm ends gets lost.
@@ -2804,7 +2821,7 @@ func (w *world) hear(c *caller, reply clientReply) {
 	if !c.waiting || reply.Client != c.name || reply.Serial != int64(len(c.history)) {
 		return
 	}
-	if reply.Error == errNotLeader.Error() {
+	if _, err := reply.outcome(); errors.Is(err, errNotLeader) {
 		if reply.Leader != none {
 			c.server = reply.Leader
 		}
@@ -3358,7 +3375,7 @@ type search struct {
 // order, and the value of x after them.
 type position struct {
 	placed [maxClients]int
-	value  int
+	value  string
 }
 
 func (w *world) judgeAnswers() {
@@ -3423,21 +3440,29 @@ func (s *search) place(p position, client int) (after position, possible bool) {
 	return after, result == c.result
 }
 
-// model is what a single server does with x. It shares no code with the store that it judges. The
-// value 0 means that x has none, and no client writes that.
-func model(value int, command string) (after int, result string) {
-	if _, err := fmt.Sscanf(command, "set x %d", &after); err == nil {
-		return after, "ok"
-	}
-	switch {
-	case command == "incr x":
-		return value + 1, strconv.Itoa(value + 1)
-	case value == 0:
-		return 0, "(none)"
-	case command == "del x":
-		return 0, "ok"
+// model is what a single server does with x. It shares no code with the store that it judges. An
+// empty value means that x has none.
+func model(value, command string) (after, result string) {
+	words := strings.Fields(command)
+	switch words[0] {
+	case "set":
+		return words[2], "ok"
+	case "incr":
+		number, _ := strconv.Atoi(value) // It is 0 if x has no value.
+		sum := strconv.Itoa(number + 1)
+		return sum, sum
+	case "del":
+		if value == "" {
+			return "", "(none)"
+		}
+		return "", "ok"
+	case "get":
+		if value == "" {
+			return "", "(none)"
+		}
+		return value, value
 	default:
-		return value, strconv.Itoa(value)
+		panic("the model does not know " + command)
 	}
 }
 
@@ -3516,7 +3541,7 @@ var (
 func TestSimulator(t *testing.T) {
 	if *seedFlag != 0 {
 		story, err := tellLife(*seedFlag)
-		fmt.Println(story) // With t.Log, the story of a life that does not fail would be seen only with -v.
+		fmt.Println(endOf(story)) // With t.Log, the story of a life that does not fail would be seen only with -v.
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -3527,19 +3552,19 @@ func TestSimulator(t *testing.T) {
 		return
 	}
 	story, secondErr := tellLife(seed)
-	fmt.Println(story)
+	fmt.Println(endOf(story))
 	if secondErr == nil {
 		t.Fatalf("%v\nthe second time, life %d does not fail; does a rule range over a map, or use other random numbers than s.random?", err, seed)
 	}
 	t.Fatalf("%v\nplay this life again: go test -run TestSimulator -seed %d", err, seed)
 }
 
-// tellLife plays a life, and returns the end of its story.
-func tellLife(seed int) (string, error) {
+// tellLife plays a life, and returns its story.
+func tellLife(seed int) ([]event, error) {
 	w := newWorld(seed)
 	w.told = true
 	err := w.play()
-	return w.endOfStory(), err
+	return w.story, err
 }
 
 // findFailure plays lives on all processors. It returns the first seed that fails, and why.
@@ -3578,9 +3603,12 @@ func findFailure(lives int) (int, error) {
 // TestSameSeed is about the simulator: the same seed always leads to the same life.
 func TestSameSeed(t *testing.T) {
 	for seed := 1; seed <= 10; seed++ {
-		first, _ := tellLife(seed) // TestSimulator says so if a life fails.
-		second, _ := tellLife(seed)
-		if first != second {
+		first, firstErr := tellLife(seed)
+		second, secondErr := tellLife(seed)
+		if firstErr != nil || secondErr != nil {
+			t.Fatalf("life %d fails: %v", seed, errors.Join(firstErr, secondErr))
+		}
+		if !slices.Equal(first, second) {
 			t.Fatalf("seed %d leads to two different lives; does a rule range over a map, or use other random numbers than s.random?", seed)
 		}
 	}
@@ -3604,10 +3632,10 @@ func (w *world) forgetAfter(moment int) {
 	w.story = slices.DeleteFunc(w.story, func(e event) bool { return e.moment > moment })
 }
 
-// endOfStory returns the last lines of the story, with the time in ticks.
-func (w *world) endOfStory() string {
+// endOf returns the last lines of a story, with the time in ticks.
+func endOf(story []event) string {
 	var text strings.Builder
-	for _, e := range w.story[max(0, len(w.story)-60):] {
+	for _, e := range story[max(0, len(story)-60):] {
 		fmt.Fprintf(&text, "%7.1f  %s\n", float64(e.moment)/tickLength, e.text)
 	}
 	return text.String()
@@ -3886,6 +3914,35 @@ func TestNoMajority(t *testing.T) {
 	}
 }
 
+// TestSlowServer has a server that answers an attempt only after the client has given up on it. The
+// next attempt must find that answer, and must not mistake an older one for it.
+func TestSlowServer(t *testing.T) {
+	addresses, err := parsePeers(freePeers(t, 1))
+	if err != nil {
+		t.Fatal(err)
+	}
+	sock, err := listen(1, addresses)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer sock.conn.Close()
+	c := newClient(addresses, time.Millisecond)
+	older := c.newRequest("get x")
+	request := c.newRequest("incr n")
+
+	if a := c.ask(1, request, time.Millisecond); !errors.Is(a.err, errNoAnswer) {
+		t.Fatalf("the server is silent, and the answer is %v", a)
+	}
+	_, from, err := sock.conn.ReadFromUDPAddrPort(make([]byte, maxDatagram))
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, reply := range []clientReply{newReply(older, "old", nil), newReply(request, "1", nil)} {
+		sock.send(from, datagram{ClientReply: &reply})
+	}
+	compare(t, "the second attempt", c.ask(1, request, 5*time.Second).String(), "1")
+}
+
 // TestLines types lines that are no commands, others at the wrong place, and some that are fine.
 // Each gets one answer, and the console lives on.
 func TestLines(t *testing.T) {
@@ -3907,8 +3964,8 @@ func TestLines(t *testing.T) {
 		{"@2 get x", "error: not the leader"},
 		{"@1 timeout", "error: a leader has no election timeout"},
 		{"look here", "error: look takes no argument"},
-		{"freeze now", "error: freeze takes no argument"},
-		{"cut", "error: cut needs one argument; see help"},
+		{"freeze now", "error: wrong number of arguments for freeze; see help"},
+		{"cut", "error: wrong number of arguments for cut; see help"},
 		{"cut 2,x", `error: "x" is not the number of a server; type 2, or 2,3`},
 		{"@S1 heal", "ok"},
 		{"watch 3", "error: the level is 0, 1 or 2"},
@@ -3920,6 +3977,9 @@ func TestLines(t *testing.T) {
 		{"  get   x  ", "1"},
 		{"set x 👩\u200d💻", "ok"}, // U+200D joins the two characters.
 		{"@1 set x " + strings.Repeat("a", maxCommand-len("set x ")), "ok"},
+		{"set y error: server unreachable", "ok"},
+		{"kill 3", "ok"},
+		{"@1,3 peek y", "S1: error: server unreachable\nS3: error: server unreachable"}, // Only S3 fails.
 		{"help", help},
 	}
 	for _, row := range rows {
@@ -4063,7 +4123,8 @@ func TestStrangers(t *testing.T) {
 }
 
 func newTestLab(s *server) *lab {
-	return newLab(newTestHost(s, mailbox{}), false, watchNothing)
+	w := newWires(mailbox{})
+	return &lab{host: newTestHost(s, w), wires: w}
 }
 
 // TestObey has commands for a server from its own machine, and from another one.
@@ -4082,11 +4143,8 @@ func TestObey(t *testing.T) {
 		{"192.0.2.2:5000", "peek x", "(none)"},
 	}
 	for _, row := range rows {
-		got, err := l.runControl(netip.MustParseAddrPort(row.from), row.command)
-		if err != nil {
-			got = "error: " + err.Error()
-		}
-		if got != row.want {
+		reply := l.handleControl(netip.MustParseAddrPort(row.from), clientRequest{Command: row.command})
+		if got := answerOf(reply); got != row.want {
 			t.Errorf("%s from %s\ngot  %s\nwant %s", row.command, row.from, got, row.want)
 		}
 	}
@@ -4233,18 +4291,15 @@ func TestSecondCluster(t *testing.T) {
 // viewOf returns what a server answers to look. That must fit into a datagram.
 func viewOf(t *testing.T, s *server) view {
 	t.Helper()
-	result, err := newTestLab(s).look("")
-	if err != nil {
+	data := encode(datagram{ClientReply: &clientReply{View: newTestLab(s).view()}})
+	if len(data) > maxDatagram {
+		t.Errorf("the answer to look has %d bytes", len(data))
+	}
+	var d datagram
+	if err := json.Unmarshal(data, &d); err != nil {
 		t.Fatal(err)
 	}
-	if size := len(encode(datagram{ClientReply: &clientReply{Result: result}})); size > maxDatagram {
-		t.Errorf("the answer to look has %d bytes", size)
-	}
-	var v view
-	if err := json.Unmarshal([]byte(result), &v); err != nil {
-		t.Fatal(err)
-	}
-	return v
+	return *d.ClientReply.View
 }
 
 // TestDraw draws a leader, a follower that lacks an entry, and a server that does not answer.
@@ -4284,6 +4339,27 @@ func TestLongLog(t *testing.T) {
 	lines := strings.Split(picture, "\n")
 	if len(lines) != screenHeight || !strings.HasPrefix(lines[screenHeight-1], "1000 ") {
 		t.Errorf("want %d lines, and the last one with entry 1000; got\n%s", screenHeight, picture)
+	}
+}
+
+// TestService starts a server with the null device as its input. It must run on.
+func TestService(t *testing.T) {
+	if runtime.GOOS == "windows" {
+		t.Skip("on Windows, a server ends with its input")
+	}
+	t.Parallel()
+	peers := freePeers(t, 1)
+	command := program("-id", "1", "-peers", peers, "-dir", t.TempDir(), "-tick", "10ms")
+	if err := command.Start(); err != nil {
+		t.Fatal(err)
+	}
+	output, _, _ := runProgram(t, "", "-peers", peers, "incr", "n")
+	compare(t, "incr n", output, "1\n")
+	if err := command.Process.Kill(); err != nil {
+		t.Fatal(err)
+	}
+	if err := command.Wait(); err == nil {
+		t.Error("the server had ended by itself")
 	}
 }
 
@@ -4331,25 +4407,25 @@ func TestNotes(t *testing.T) {
 	if len(lessons) == 0 {
 		t.Fatal("there are no experiments")
 	}
-	for _, e := range lessons {
-		t.Run(e.command, func(t *testing.T) {
+	for _, l := range lessons {
+		t.Run(l.command, func(t *testing.T) {
 			t.Parallel()
-			if len(e.answers) == 0 {
+			if len(l.answers) == 0 {
 				t.Skip("NOTES.md does not say what this experiment answers")
 			}
-			arguments := strings.Fields(strings.TrimPrefix(e.command, "go run ."))
+			arguments := strings.Fields(strings.TrimPrefix(l.command, "go run ."))
 			o, err := parseOptions(arguments)
 			if err != nil {
 				t.Fatal(err)
 			}
 			// Other ports and another folder, so that it is in nobody's way.
 			arguments = append(arguments, "-peers", freePeers(t, len(o.addresses)), "-dir", t.TempDir())
-			output, narration, code := runProgram(t, e.input, arguments...)
+			output, narration, code := runProgram(t, l.input, arguments...)
 			if code != 0 && code != 1 { // 1 means that a command has failed.
 				t.Errorf("the console ends with exit code %d", code)
 			}
 			rest := withoutTimeouts(output)
-			for _, answer := range e.answers {
+			for _, answer := range l.answers {
 				_, after, ok := strings.Cut(rest, withoutTimeouts(answer))
 				if !ok {
 					t.Fatalf("this is missing:\n%s\nin\n%s\n%s", answer, output, narration)
@@ -4434,6 +4510,10 @@ func testCopy(t *testing.T, source string) (output string, passed bool) {
 	command := exec.Command("go", "test", "-failfast", ".")
 	command.Dir = folder
 	text, err := command.CombinedOutput()
+	var exit *exec.ExitError
+	if err != nil && !errors.As(err, &exit) {
+		t.Fatal(err)
+	}
 	return string(text), err == nil
 }
 
@@ -4484,16 +4564,16 @@ func TestExercise1(t *testing.T) {
 		{"cas y 1", "error: "},
 		{"get y", "(none)"},
 	}
-	m := newStore()
+	st := newStore()
 	for i, row := range rows {
 		request := clientRequest{Client: "c1", Serial: int64(i + 1), Command: row.command}
-		var reply clientReply
+		var got string
 		if err := request.check(); err != nil { // A server does this before it takes a command.
-			reply = newReply(request, "", err)
+			got = "error: " + err.Error()
 		} else {
-			reply = m.apply(request)
+			got = applyTo(st, request)
 		}
-		if got := answerOf(reply); !strings.HasPrefix(got, row.want) {
+		if !strings.HasPrefix(got, row.want) {
 			t.Fatalf("the answer to %s is %q, and not %q: chapter 7", row.command, got, row.want)
 		}
 	}
@@ -4515,7 +4595,7 @@ func TestExercise2(t *testing.T) {
 	if s.lastLogIndex() > 2 {
 		t.Fatalf("a leader needs one entry of its own, and it has the log %v: §8", termsOf(s.log[1:]))
 	}
-	if values := g.hosts[1].store.values; !maps.Equal(values, table{"x": "1"}) {
+	if values := g.hosts[1].store.values; !maps.Equal(values, map[string]string{"x": "1"}) {
 		t.Fatalf("an empty entry changes nothing, and the values are %v: §8", values)
 	}
 }
@@ -4812,7 +4892,7 @@ func TestExercise8(t *testing.T) {
 	var file bytes.Buffer
 	h.disk.file = &file
 	c.compact()
-	mustStep(t, h)
+	mustAdvance(t, h)
 	written := file.String()
 	if written == "" {
 		t.Fatal("after compact(), there is nothing to write, so a crash loses the snapshot: §7")

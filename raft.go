@@ -112,8 +112,9 @@ type progress struct {
 	matchIndex int // the highest index that the follower is known to have; it only rises
 
 	// The figure takes these for granted, too.
-	heartbeatAt  int // the tick at which the next heartbeat is due
-	inFlightUpTo int // the follower was sent the entries up to this index
+	heartbeatAt int  // the tick at which the next heartbeat is due
+	inFlight    bool // entries were sent, and the leader is waiting for the reply
+	lastSent    int  // the index of the last of these entries
 }
 
 type role string
@@ -259,7 +260,7 @@ func (s *server) submit(command string) error {
 	return nil
 }
 
-// step checks the rules that depend on the state: is an election due, a commit, or a message?
+// step carries out the rules that depend on time or on several inputs.
 func (s *server) step() {
 	if s.role != leader && s.now >= s.electionAt { // [Fol2] [Cand4]
 		s.startElection()
@@ -285,10 +286,10 @@ func (s *server) enqueue(to int, m message) {
 //
 // A server has one vote per term, and the winner needs a majority. So a term has at most one leader.
 //
-// The winner also has every committed entry. Such an entry is on a majority, so one of the voters
-// has it. And nobody votes for a log that is less up-to-date than their own (the proof is §5.4.3).
+// A committed entry is stored on a majority, so at least one of the winner's voters has it. Nobody
+// votes for a log that is less up-to-date than their own, so the winner has it, too (§5.4.3).
 
-// These are numbers of ticks. A tick takes 50 ms, so that a person can follow.
+// These are numbers of ticks. By default, a tick takes 50 ms, so that a person can follow.
 const (
 	heartbeatInterval  = 5
 	minElectionTimeout = 15
@@ -406,18 +407,13 @@ func (s *server) becomeLeader() {
 // One such entry is enough: if two logs have the same term at an index, they are equal up to there
 // (the Log Matching Property). The follower's own entry 4 conflicts, and is replaced.
 
-// replicate sends a follower a message, if there is a reason to.
+// replicate sends a follower a message if it lacks entries, or if its heartbeat is due. Only one
+// batch of entries is in flight at a time. If that gets lost, the next heartbeat carries it again.
 func (s *server) replicate(peer int) {
 	p := s.followers[peer]
-
-	// A reply raises nextIndex past the entries that it confirms. Until then they are in flight, and
-	// the leader waits, or it would send them again in every step.
-	inFlight := p.nextIndex <= p.inFlightUpTo
-
-	switch {
-	case s.lastLogIndex() >= p.nextIndex && !inFlight: // [Lead3]
-		s.sendAppendEntries(peer)
-	case s.now >= p.heartbeatAt: // [Lead1] If entries got lost, the heartbeat has them again.
+	lacksEntries := s.lastLogIndex() >= p.nextIndex // [Lead3]
+	heartbeatIsDue := s.now >= p.heartbeatAt        // [Lead1]
+	if heartbeatIsDue || (lacksEntries && !p.inFlight) {
 		s.sendAppendEntries(peer)
 	}
 }
@@ -426,16 +422,17 @@ func (s *server) replicate(peer int) {
 func (s *server) sendAppendEntries(peer int) {
 	p := s.followers[peer]
 	prevLogIndex := p.nextIndex - 1
-	entries := firstBatch(s.log[p.nextIndex:]) // a copy of as many as fit into one message
+	entries := firstBatch(s.log[p.nextIndex:]) // as many as fit into one message
 	s.enqueue(peer, message{AppendEntries: &appendEntries{
 		LeaderID:     s.id,
 		PrevLogIndex: prevLogIndex,
 		PrevLogTerm:  s.log[prevLogIndex].Term,
-		Entries:      entries,
+		Entries:      slices.Clone(entries), // A message must not change when the log does.
 		LeaderCommit: s.commitIndex,
 	}})
-	p.inFlightUpTo = prevLogIndex + len(entries)
 	p.heartbeatAt = s.now + heartbeatInterval
+	p.inFlight = len(entries) > 0
+	p.lastSent = prevLogIndex + len(entries)
 }
 
 // handleAppendEntries is the receiver's side of AppendEntries.
@@ -460,7 +457,7 @@ func (s *server) handleAppendEntries(m message) appendEntriesReply {
 	s.storeEntries(args.PrevLogIndex+1, args.Entries) // [AE3] [AE4]
 
 	// The log matches the leader's up to lastNewIndex. Entries after that may still conflict, so they
-	// must not be committed. And a late message, which ends early, must not lower commitIndex.
+	// must not be committed. In a late message, lastNewIndex can be below commitIndex, which stays.
 	lastNewIndex := args.PrevLogIndex + len(args.Entries)
 	committed := min(args.LeaderCommit, lastNewIndex)
 	if committed > s.commitIndex { // [AE5]
@@ -504,15 +501,17 @@ func (s *server) handleAppendEntriesReply(m message) {
 	if reply.Success { // [Lead3] A late reply may confirm less than the leader knows already.
 		p.matchIndex = max(p.matchIndex, reply.MatchIndex)
 		p.nextIndex = max(p.nextIndex, reply.MatchIndex+1)
+		if reply.MatchIndex >= p.lastSent {
+			p.inFlight = false
+		}
 		return
 	}
 
-	// [Lead3] The leader goes back by one entry, or at once to the end of a shorter log. It believes
-	// this even below matchIndex, so that a follower whose file has lost its end is repaired. Going
-	// back too far is safe: it only sends entries again.
+	// [Lead3] The leader goes back by one entry, or at once to the end of a shorter log. After a late
+	// or doubled refusal, that is too far back. It does no harm: the leader only sends more entries.
 	next := min(p.nextIndex-1, reply.LastLogIndex+1)
 	p.nextIndex = max(next, 1)
-	p.inFlightUpTo = 0 // Nothing is in flight now, so the next step retries.
+	p.inFlight = false // So the next step retries.
 }
 
 // ---- 6. Commit, save and apply (§5.3, §5.4.2) ---------------------------------------------------
@@ -545,8 +544,8 @@ func (s *server) advanceCommitIndex() {
 	}
 }
 
-// isOnMajority reports whether a majority stores the entry at this index. The leader can count its
-// own copy, since perform saves that before the commit has any effect.
+// isOnMajority reports whether a majority stores the entry at this index. The leader counts its own
+// copy: it has saved an entry before it takes any reply about it, and before it applies it.
 func (s *server) isOnMajority(index int) bool {
 	copies := 1 // the leader's own
 	for _, peer := range s.peers {
@@ -576,12 +575,12 @@ type environment interface {
 // servers write at the same time. (If the leader crashes before its own write, the followers merely
 // have entries that are not committed.)
 func (s *server) perform(env environment) error {
-	var promises []message
+	var afterSave []message
 	for _, m := range s.outbox {
 		if m.AppendEntries != nil {
 			env.send(m)
 		} else {
-			promises = append(promises, m)
+			afterSave = append(afterSave, m)
 		}
 	}
 	s.outbox = nil
@@ -591,7 +590,7 @@ func (s *server) perform(env environment) error {
 	}
 	s.savedUpTo = s.lastLogIndex()
 
-	for _, m := range promises {
+	for _, m := range afterSave {
 		env.send(m)
 	}
 	return s.applyCommitted(env)
@@ -660,8 +659,8 @@ func newReply(request clientRequest, result string, err error) clientReply {
 	return clientReply{Client: request.Client, Serial: request.Serial, Result: result}
 }
 
-// outcome is the reverse of newReply. The protocol has one error after which a client should ask
-// elsewhere, and it fixes the text of that error.
+// outcome is the reverse of newReply. The text "not the leader" is part of the protocol: it is the
+// one error after which a client should ask elsewhere.
 func (r clientReply) outcome() (result string, err error) {
 	switch r.Error {
 	case "":
@@ -702,8 +701,8 @@ func newStore() *store {
 	return &store{values: map[string]string{}, latest: map[string]clientReply{}}
 }
 
-// apply carries out a request, and returns the reply. A repeat gets the same reply as before. For a
-// request that a later one has overtaken, there is no reply any more, and ok is false.
+// apply carries out a request, and returns the reply. A repeat gets the same reply as before. A late
+// datagram may bring a request that is older still. Nobody waits for that reply, and ok is false.
 func (st *store) apply(request clientRequest) (reply clientReply, ok bool) {
 	latest, isKnown := st.latest[request.Client]
 	if isKnown && request.Serial < latest.Serial {
@@ -721,8 +720,8 @@ func (st *store) apply(request clientRequest) (reply clientReply, ok bool) {
 // noValue is the result for a missing key. (A value with this very text looks the same.)
 const noValue = "(none)"
 
-// execute runs a command. If it returns an error, it has changed nothing. A new command needs a case
-// here, a case in parseOperation, and a line in the console's help.
+// execute runs a command. If it returns an error, it has changed nothing. A new command needs an
+// opKind, a case here, a case in parseOperation, and a line in the console's help.
 func (st *store) execute(command string) (string, error) {
 	op, err := parseOperation(command)
 	if err != nil {
@@ -760,13 +759,13 @@ func (st *store) del(key string) string {
 }
 
 func (st *store) incr(key string, amount int64) (string, error) {
-	value, ok := st.values[key]
-	if !ok {
-		value = "0"
-	}
-	number, err := strconv.ParseInt(value, 10, 64)
-	if err != nil {
-		return "", fmt.Errorf("%.40s is %.40q, not a number", key, value)
+	var number int64 // A missing key counts as 0.
+	if value, ok := st.values[key]; ok {
+		parsed, err := strconv.ParseInt(value, 10, 64)
+		if err != nil {
+			return "", fmt.Errorf("%.40s is %.40q, not a number", key, value)
+		}
+		number = parsed
 	}
 	tooLarge := amount > 0 && number > math.MaxInt64-amount
 	tooSmall := amount < 0 && number < math.MinInt64-amount
@@ -825,7 +824,7 @@ func parseOperation(command string) (operation, error) {
 		}
 		amount, err := strconv.ParseInt(argument, 10, 64)
 		if err != nil {
-			return operation{}, fmt.Errorf("incr needs KEY [N], and %.40q is not a number of 64 bits", argument)
+			return operation{}, fmt.Errorf("%.40q is not a number of 64 bits", argument)
 		}
 		return operation{kind: opIncr, key: key, amount: amount}, nil
 	default:
@@ -892,13 +891,13 @@ func checkText(command string) error {
 //
 // Each server appends to one text file, DIR/server-N.log. A line is a checksum and a record:
 //
-//	1263d90f raft.go 3 server 1 of 1,2,3    the header: format 3, this server, all servers
+//	1263d90f raft.go 3 server 1 of 1,2,3    the header: version 3 of the format, and whose file it is
 //	309a85b9 term 3 vote 2                  currentTerm and votedFor
 //	c0710185 entry 7 3 c6dec 5 set x 1      index 7, term 3, and the request
 //
-// When a server starts, it replays the records in order. A record for an index that the log has
-// already replaces that entry and deletes all after it, as in [AE3]. The store is not saved: the
-// server fills it again as it learns which entries are committed.
+// When a server starts, it replays the records in order. If an index comes a second time, the old
+// entry and all after it are deleted, as in [AE3]. The store is not saved: the server fills it
+// again as it learns which entries are committed.
 //
 // A crash may leave the last line unfinished. That line was never synced, so no promise depends on
 // it, and it is cut off. Any other damage may have destroyed a promise, so the server does not start.
@@ -952,14 +951,16 @@ func checksum(record string) string {
 func replay(data, header string) (state persistentState, size int, err error) {
 	state = initialState()
 	headerLine := lineOf(header)
-	if data != headerLine && strings.HasPrefix(headerLine, data) {
-		return state, 0, nil // The file is empty, or has only the beginning of its header.
+	headerIsUnfinished := len(data) < len(headerLine) && strings.HasPrefix(headerLine, data)
+	if headerIsUnfinished {
+		return state, 0, nil // This includes the empty file.
 	}
 	records, ok := strings.CutPrefix(data, headerLine)
 	if !ok {
 		found, _, _ := strings.Cut(data, "\n")
-		return persistentState{}, 0, fmt.Errorf("it begins with %.80q, not with %q; check -n, or use another -dir",
-			found, strings.TrimSpace(headerLine))
+		want := strings.TrimSpace(headerLine)
+		err := fmt.Errorf("it begins with %.80q, not with %q; check -n, or use another -dir", found, want)
+		return persistentState{}, 0, err
 	}
 
 	size = len(headerLine)
@@ -970,7 +971,8 @@ func replay(data, header string) (state persistentState, size int, err error) {
 		}
 		lineNumber++
 		if err := state.replayLine(line); err != nil {
-			return persistentState{}, 0, fmt.Errorf("line %d is damaged: %w; go on without this server", lineNumber, err)
+			err = fmt.Errorf("line %d is damaged: %w; start only the other servers, with -id", lineNumber, err)
+			return persistentState{}, 0, err
 		}
 		size += len(line)
 	}
@@ -1039,7 +1041,8 @@ func (state *persistentState) replayEntry(text string) error {
 	if e.Term > state.currentTerm {
 		return errors.New("its term is later than currentTerm")
 	}
-	state.log = append(state.log[:index], e)
+	state.log = state.log[:index]
+	state.log = append(state.log, e)
 	return nil
 }
 
@@ -1084,7 +1087,10 @@ func openLog(name, header string) (*logFile, persistentState, error) {
 // recoverLog replays a file, and cuts off an unfinished last line. A missing file counts as empty.
 func recoverLog(name, header string) (state persistentState, size int, err error) {
 	data, err := os.ReadFile(name)
-	if err != nil && !errors.Is(err, os.ErrNotExist) {
+	if errors.Is(err, os.ErrNotExist) {
+		return initialState(), 0, nil
+	}
+	if err != nil {
 		return persistentState{}, 0, err
 	}
 	state, size, err = replay(string(data), header)
@@ -1123,8 +1129,8 @@ type logFile struct {
 	size int // as this server has left it
 }
 
-// prepare gives a new file its header, and makes sure that the file and its name are on the disk.
-// Even an old file may not be, if the last process died between a write and its sync.
+// prepare gives a new file its header, and syncs the file and its name. An old file is synced, too,
+// since the last process may have died between a write and its sync.
 func (f *logFile) prepare(header string) error {
 	if f.size == 0 {
 		if _, err := io.WriteString(f, lineOf(header)); err != nil {
@@ -1150,7 +1156,7 @@ func (f *logFile) Write(data []byte) (int, error) {
 	if err := f.file.Sync(); err != nil {
 		return n, err
 	}
-	// The other writer may have passed its own check at the same moment.
+	// A second cluster may have passed the first check at the same moment.
 	if err := checkSize(f.file.Name(), f.size); err != nil {
 		return n, err
 	}
@@ -1161,20 +1167,20 @@ func (f *logFile) Close() error {
 	return f.file.Close()
 }
 
-// makeDir creates a directory and its parents, and makes sure that the new names are on the disk.
+// makeDir creates a directory and its parents, and syncs each new name.
 func makeDir(dir string) error {
-	_, err := os.Stat(dir)
-	if err == nil {
+	parent := filepath.Dir(dir)
+	err := os.Mkdir(dir, 0o755)
+	if errors.Is(err, os.ErrNotExist) && parent != dir {
+		if err := makeDir(parent); err != nil {
+			return err
+		}
+		err = os.Mkdir(dir, 0o755)
+	}
+	if errors.Is(err, os.ErrExist) {
 		return nil
 	}
-	parent := filepath.Dir(dir)
-	if parent == dir {
-		return err // Even the root is missing.
-	}
-	if err := makeDir(parent); err != nil {
-		return err
-	}
-	if err := os.MkdirAll(dir, 0o755); err != nil { // Unlike Mkdir, it lets another server be first.
+	if err != nil {
 		return err
 	}
 	return syncDir(parent)
@@ -1264,11 +1270,11 @@ func (h *host) receiveMessage(m message) error {
 		return fmt.Errorf("S%d and S%d both lead, but a term has at most one leader", s.leaderID, m.From)
 	}
 
-	index := s.commitIndex
-	term := s.log[index].Term
+	committedIndex := s.commitIndex
+	committedTerm := s.log[committedIndex].Term
 	s.receive(m)
-	if !s.hasEntry(index, term) {
-		return fmt.Errorf("entry %d was replaced, but a committed entry is never replaced", index)
+	if !s.hasEntry(committedIndex, committedTerm) {
+		return fmt.Errorf("entry %d was replaced, but a committed entry is never replaced", committedIndex)
 	}
 	return nil
 }
@@ -1301,7 +1307,7 @@ func (h *host) respond(to netip.AddrPort, reply clientReply) {
 func (h *host) advance() error {
 	h.server.step()
 	if h.server.role != leader {
-		clear(h.waiting) // These clients will ask the next leader.
+		clear(h.waiting) // These clients get no answer, and will ask again.
 	}
 	return h.server.perform(h)
 }
@@ -1352,8 +1358,8 @@ func loop(h handler, ticks <-chan struct{}, packets <-chan packet) error {
 		if err := takeInput(h, ticks, packets); err != nil {
 			return err
 		}
-		waiting := len(ticks) + len(packets)
-		for range waiting {
+		queued := len(ticks) + len(packets)
+		for range queued {
 			if err := takeInput(h, ticks, packets); err != nil {
 				return err
 			}
@@ -1495,7 +1501,7 @@ func (e *entry) UnmarshalText(text []byte) error {
 }
 
 // firstBatch returns the first entries, as many as fit into a datagram. Even the longest command
-// fits. The result is a copy, so that a message stays as it is when the log changes.
+// fits.
 func firstBatch(entries []entry) []entry {
 	const (
 		messageOverhead = 500 // bytes around all entries, at most
@@ -1503,14 +1509,14 @@ func firstBatch(entries []entry) []entry {
 	)
 	size := messageOverhead
 	for i, e := range entries {
-		// In printable text, JSON escapes only these two characters.
+		// Of the characters that checkText lets through, encode escapes only these two.
 		escapes := strings.Count(e.Command, `"`) + strings.Count(e.Command, `\`)
 		size += entryOverhead + len(e.Command) + escapes
 		if size > maxDatagram {
-			return slices.Clone(entries[:i])
+			return entries[:i]
 		}
 	}
-	return slices.Clone(entries)
+	return entries
 }
 
 // ======== PART III: THE LABORATORY ===============================================================
@@ -1534,10 +1540,10 @@ type lab struct {
 	wires     *wires // the host's network
 	frozen    bool   // the clock stands still
 	narrating bool
-	responses []response // to controls; they leave after the effects of those controls
+	pending   []pendingReply // Replies to controls wait until the host has advanced.
 }
 
-type response struct {
+type pendingReply struct {
 	to    netip.AddrPort
 	reply clientReply
 }
@@ -1554,7 +1560,7 @@ func (l *lab) receive(from netip.AddrPort, d datagram) error {
 	}
 	if d.ClientRequest != nil && isControl(d.ClientRequest.Command) {
 		reply := l.handleControl(from, *d.ClientRequest)
-		l.responses = append(l.responses, response{to: from, reply: reply})
+		l.pending = append(l.pending, pendingReply{to: from, reply: reply})
 		return nil
 	}
 	return l.host.receive(from, d)
@@ -1564,17 +1570,17 @@ func (l *lab) advance() error {
 	if err := l.host.advance(); err != nil {
 		return err
 	}
-	for _, r := range l.responses {
+	for _, r := range l.pending {
 		l.host.respond(r.to, r.reply)
 	}
-	l.responses = nil
+	l.pending = nil
 	return nil
 }
 
 // wires is a network on which a person can cut the wires to other servers, and watch the messages.
 type wires struct {
 	network   network      // the real one
-	cutOff    map[int]bool // messages from and to these servers get lost
+	cutOff    map[int]bool // Messages from and to these servers get lost. It may list this one.
 	narrating bool
 }
 
@@ -1671,7 +1677,7 @@ func isControl(command string) bool {
 	return ok
 }
 
-// handleControl carries out a control. Anybody may look, but only this machine may change anything.
+// handleControl carries out a control. Controls that change the server must come from its machine.
 func (l *lab) handleControl(from netip.AddrPort, request clientRequest) clientReply {
 	verb, argument := firstWord(request.Command)
 	if len(strings.Fields(argument)) != controlArguments[verb] {
@@ -1686,17 +1692,21 @@ func (l *lab) handleControl(from netip.AddrPort, request clientRequest) clientRe
 		return newReply(request, l.host.store.get(argument), nil)
 	}
 
-	own := l.host.addresses[l.host.server.id]
-	if !from.Addr().IsLoopback() && from.Addr() != own.Addr() {
+	if !l.isLocal(from) {
 		return newReply(request, "", errors.New("a server obeys only its own machine"))
 	}
-	if err := l.change(verb, argument); err != nil {
+	if err := l.runControl(verb, argument); err != nil {
 		return newReply(request, "", err)
 	}
 	return newReply(request, "ok", nil)
 }
 
-func (l *lab) change(verb, argument string) error {
+func (l *lab) isLocal(from netip.AddrPort) bool {
+	own := l.host.addresses[l.host.server.id]
+	return from.Addr().IsLoopback() || from.Addr() == own.Addr()
+}
+
+func (l *lab) runControl(verb, argument string) error {
 	switch verb {
 	case "timeout":
 		if l.host.server.role == leader {
@@ -1752,33 +1762,33 @@ func parseServers(list string, addresses map[int]netip.AddrPort) ([]int, error) 
 
 // A view is what a server shows of itself.
 type view struct {
-	Role        role           `json:"role"`
-	CurrentTerm int            `json:"currentTerm"`
-	VotedFor    int            `json:"votedFor"`
-	CommitIndex int            `json:"commitIndex"`
-	TimeoutIn   int            `json:"timeoutIn"`  // ticks
-	NextIndex   map[int]int    `json:"nextIndex"`  // on leaders, for each follower
-	MatchIndex  map[int]int    `json:"matchIndex"` // on leaders, for each follower
-	Frozen      bool           `json:"frozen"`
-	CutOff      map[int]bool   `json:"cutOff"`
-	LastIndex   int            `json:"lastIndex"`
-	Log         map[int]string `json:"log"` // the last entries, by index
+	Role         role           `json:"role"`
+	CurrentTerm  int            `json:"currentTerm"`
+	VotedFor     int            `json:"votedFor"`
+	CommitIndex  int            `json:"commitIndex"`
+	TimeoutIn    int            `json:"timeoutIn"`  // ticks
+	NextIndex    map[int]int    `json:"nextIndex"`  // on leaders, for each follower
+	MatchIndex   map[int]int    `json:"matchIndex"` // on leaders, for each follower
+	Frozen       bool           `json:"frozen"`
+	CutOff       map[int]bool   `json:"cutOff"`
+	LastLogIndex int            `json:"lastLogIndex"`
+	Log          map[int]string `json:"log"` // the last entries, by index
 }
 
 func (l *lab) view() *view {
 	s := l.host.server
 	v := &view{
-		Role:        s.role,
-		CurrentTerm: s.currentTerm,
-		VotedFor:    s.votedFor,
-		CommitIndex: s.commitIndex,
-		TimeoutIn:   max(0, s.electionAt-s.now),
-		NextIndex:   map[int]int{},
-		MatchIndex:  map[int]int{},
-		Frozen:      l.frozen,
-		CutOff:      maps.Clone(l.wires.cutOff),
-		LastIndex:   s.lastLogIndex(),
-		Log:         map[int]string{},
+		Role:         s.role,
+		CurrentTerm:  s.currentTerm,
+		VotedFor:     s.votedFor,
+		CommitIndex:  s.commitIndex,
+		TimeoutIn:    max(0, s.electionAt-s.now),
+		NextIndex:    map[int]int{},
+		MatchIndex:   map[int]int{},
+		Frozen:       l.frozen,
+		CutOff:       maps.Clone(l.wires.cutOff),
+		LastLogIndex: s.lastLogIndex(),
+		Log:          map[int]string{},
 	}
 	if s.role == leader {
 		for peer, p := range s.followers {
@@ -1787,8 +1797,8 @@ func (l *lab) view() *view {
 		}
 	}
 	// The view has no more of the log than fits on a screen, so it fits into a datagram.
-	first := max(1, v.LastIndex-screenHeight)
-	for index := first; index <= v.LastIndex; index++ {
+	first := max(1, v.LastLogIndex-screenHeight)
+	for index := first; index <= v.LastLogIndex; index++ {
 		v.Log[index] = clip(describe(s.log[index]), screenWidth)
 	}
 	return v
@@ -1811,9 +1821,9 @@ type client struct {
 	links    map[int]*link
 	patience time.Duration // how long it tries to find the leader
 
-	name     string
-	serial   int64 // of the latest request
-	leaderAt int   // the position in ids of the server to ask first
+	name       string
+	serial     int64 // of the latest request
+	firstToAsk int   // a position in ids
 }
 
 const (
@@ -1860,7 +1870,7 @@ func (c *client) askLeader(command string) (string, error) {
 	mayBeInLog := false
 	deadline := time.Now().Add(c.patience)
 	for time.Now().Before(deadline) {
-		a := c.ask(c.ids[c.leaderAt], request, answerTimeout)
+		a := c.ask(c.ids[c.firstToAsk], request, answerTimeout)
 		switch {
 		case errors.Is(a.err, errNoAnswer):
 			mayBeInLog = true
@@ -1869,7 +1879,7 @@ func (c *client) askLeader(command string) (string, error) {
 		default:
 			return a.result, a.err
 		}
-		c.leaderAt = (c.leaderAt + 1) % len(c.ids)
+		c.firstToAsk = (c.firstToAsk + 1) % len(c.ids)
 		time.Sleep(retryPause)
 	}
 	if mayBeInLog {
@@ -1928,7 +1938,7 @@ func (c *client) views(ids []int) map[int]view {
 func (c *client) settle() {
 	const equalViews = 3
 	deadline := time.Now().Add(settleLimit)
-	var previous map[int]view
+	previous := c.views(c.ids)
 	unchanged := 0
 	for unchanged < equalViews && time.Now().Before(deadline) {
 		current := c.views(c.ids)
@@ -1941,44 +1951,57 @@ func (c *client) settle() {
 	}
 }
 
-// A link is a client's socket for one server. Once open, it stays open. So a reply that is too late
-// for one attempt is still there for the next.
+// A link is a client's way to one server.
 type link struct {
 	address netip.AddrPort
-	conn    *net.UDPConn // nil until the first request
+	conn    *net.UDPConn // nil, unless a reply is outstanding
 }
 
 // roundTrip sends a request and waits for its reply. An error is errUnreachable or errNoAnswer.
+//
+// After a timeout the socket stays open, so that the next attempt finds the reply of a slow server.
+// Otherwise it is closed, so that no doubled reply is mistaken for the reply to the next attempt.
 func (l *link) roundTrip(request clientRequest, timeout time.Duration) (clientReply, error) {
-	if err := l.write(request); err != nil {
+	if err := l.open(); err != nil {
+		return clientReply{}, fmt.Errorf("%w: %w", errUnreachable, err)
+	}
+	if _, err := l.conn.Write(encode(datagram{ClientRequest: &request})); err != nil {
+		l.close()
 		return clientReply{}, fmt.Errorf("%w: %w", errUnreachable, err)
 	}
 	reply, err := l.read(request.Serial, timeout)
-	switch {
-	case errors.Is(err, syscall.ECONNREFUSED): // The system says that nobody has this port.
-		return clientReply{}, errUnreachable
-	case errors.Is(err, os.ErrDeadlineExceeded):
+	if errors.Is(err, os.ErrDeadlineExceeded) {
 		return clientReply{}, errNoAnswer
-	case err != nil:
+	}
+	l.close()
+	if errors.Is(err, syscall.ECONNREFUSED) { // The system says that nobody has this port.
+		return clientReply{}, errUnreachable
+	}
+	if err != nil {
 		return clientReply{}, fmt.Errorf("%w (%w)", errNoAnswer, err)
 	}
 	return reply, nil
 }
 
-func (l *link) write(request clientRequest) error {
-	if l.conn == nil {
-		conn, err := net.DialUDP("udp", nil, net.UDPAddrFromAddrPort(l.address))
-		if err != nil {
-			return err
-		}
-		if err := setBuffers(conn); err != nil {
-			conn.Close()
-			return err
-		}
-		l.conn = conn
+func (l *link) open() error {
+	if l.conn != nil {
+		return nil
 	}
-	_, err := l.conn.Write(encode(datagram{ClientRequest: &request}))
-	return err
+	conn, err := net.DialUDP("udp", nil, net.UDPAddrFromAddrPort(l.address))
+	if err != nil {
+		return err
+	}
+	if err := setBuffers(conn); err != nil {
+		conn.Close()
+		return err
+	}
+	l.conn = conn
+	return nil
+}
+
+func (l *link) close() {
+	l.conn.Close() // A UDP socket has nothing to flush, so no error matters.
+	l.conn = nil
 }
 
 // read waits for the reply with this serial. It skips late replies to earlier requests.
@@ -2040,7 +2063,7 @@ func draw(ids []int, views map[int]view) string {
 
 	lastIndex := 0
 	for _, v := range views {
-		lastIndex = max(lastIndex, v.LastIndex)
+		lastIndex = max(lastIndex, v.LastLogIndex)
 	}
 	room := screenHeight - len(lines)
 	firstIndex := max(1, lastIndex-room+1)
@@ -2188,7 +2211,7 @@ type console struct {
 	id        int      // the one server that this terminal is for, or none
 	cluster   *cluster // the processes that this terminal has started (chapter 12), or nil
 
-	failed atomic.Bool // A command has failed. This decides the exit code.
+	failed atomic.Bool // records that a command or a server has failed, for the exit code
 }
 
 // readLines carries out commands until the input ends or a person quits.
@@ -2248,7 +2271,7 @@ func (c *console) printError(err error) {
 func (c *console) printAnswers(answers []answer) {
 	allSame := true
 	for _, a := range answers {
-		if a.result != answers[0].result || a.String() != answers[0].String() {
+		if !isSameOutcome(a, answers[0]) {
 			allSame = false
 		}
 		if a.err != nil {
@@ -2262,6 +2285,13 @@ func (c *console) printAnswers(answers []answer) {
 	for _, a := range answers {
 		fmt.Printf("S%d: %s\n", a.id, a)
 	}
+}
+
+func isSameOutcome(a, b answer) bool {
+	if a.err != nil && b.err != nil {
+		return a.err.Error() == b.err.Error()
+	}
+	return a.err == nil && b.err == nil && a.result == b.result
 }
 
 // String returns the answer as a person sees it.
@@ -2291,13 +2321,14 @@ func (c *console) execute(line string) error {
 	case "tick":
 		return c.tick(targets, argument)
 	case "kill":
-		return c.kill(targets, argument)
+		return c.manage(targets, argument, (*cluster).kill)
 	case "start":
-		return c.start(targets, argument)
+		return c.manage(targets, argument, (*cluster).start)
 	}
 
 	if len(targets) > 0 || isControl(command) {
-		c.printAnswers(c.askSettled(c.orOwnServers(targets), command))
+		answers := c.askSettled(c.targetsOrDefault(targets), command)
+		c.printAnswers(answers)
 		return nil
 	}
 	result, err := c.client.askLeader(command)
@@ -2322,9 +2353,9 @@ func (c *console) splitTargets(line string) (targets []int, command string, err 
 	return targets, command, nil
 }
 
-// orOwnServers returns the targets. Without any, it returns the servers that run in this terminal,
-// or all servers if none does.
-func (c *console) orOwnServers(targets []int) []int {
+// targetsOrDefault returns the targets, if there are any. The default is the servers that run in
+// this terminal, or all servers if none does.
+func (c *console) targetsOrDefault(targets []int) []int {
 	if len(targets) > 0 {
 		return targets
 	}
@@ -2368,14 +2399,15 @@ func (c *console) look(targets []int, argument string) error {
 // tick lets ticks pass one by one, so that the messages of one tick arrive before the next.
 func (c *console) tick(targets []int, argument string) error {
 	const maxTicks = 1000
-	if argument == "" {
-		argument = "1"
+	count := 1
+	if argument != "" {
+		number, err := strconv.Atoi(argument)
+		if err != nil || number < 1 || number > maxTicks {
+			return fmt.Errorf("tick needs a number from 1 to %d, or no argument", maxTicks)
+		}
+		count = number
 	}
-	count, err := strconv.Atoi(argument)
-	if err != nil || count < 1 || count > maxTicks {
-		return fmt.Errorf("tick needs a number from 1 to %d, or no argument", maxTicks)
-	}
-	ids := c.orOwnServers(targets)
+	ids := c.targetsOrDefault(targets)
 	answers := make([]answer, len(ids))
 	for range count {
 		for i, a := range c.askSettled(ids, "tick") {
@@ -2388,50 +2420,29 @@ func (c *console) tick(targets []int, argument string) error {
 	return nil
 }
 
-func (c *console) kill(targets []int, list string) error {
-	ids, err := c.parseProcesses(targets, list)
-	if err != nil {
-		return err
-	}
-	c.client.settle()
-	var answers []answer
-	for _, id := range ids {
-		answers = append(answers, okOrError(id, c.cluster.kill(id)))
-	}
-	c.printAnswers(answers)
-	return nil
-}
-
-func (c *console) start(targets []int, list string) error {
-	ids, err := c.parseProcesses(targets, list)
-	if err != nil {
-		return err
-	}
-	c.client.settle()
-	var answers []answer
-	for _, id := range ids {
-		answers = append(answers, okOrError(id, c.cluster.start(id)))
-	}
-	c.printAnswers(answers)
-	return nil
-}
-
-// parseProcesses returns the servers that kill or start is about.
-func (c *console) parseProcesses(targets []int, list string) ([]int, error) {
+// manage kills or starts the servers in a list.
+func (c *console) manage(targets []int, list string, action func(*cluster, int) error) error {
 	if c.cluster == nil {
-		return nil, errors.New("this works only in the terminal that has started the cluster")
+		return errors.New("this works only in the terminal that has started the cluster")
 	}
-	if len(targets) > 0 {
-		return nil, errors.New("this takes no @; name the servers after it")
+	if len(targets) > 0 || list == "" {
+		return errors.New("name the servers after the command, as in kill 2")
 	}
-	return parseServers(list, c.addresses)
-}
-
-func okOrError(id int, err error) answer {
+	ids, err := parseServers(list, c.addresses)
 	if err != nil {
-		return answer{id: id, err: err}
+		return err
 	}
-	return answer{id: id, result: "ok"}
+	c.client.settle()
+	var answers []answer
+	for _, id := range ids {
+		if err := action(c.cluster, id); err != nil {
+			answers = append(answers, answer{id: id, err: err})
+		} else {
+			answers = append(answers, answer{id: id, result: "ok"})
+		}
+	}
+	c.printAnswers(answers)
+	return nil
 }
 
 // ---- 12. Main -----------------------------------------------------------------------------------
@@ -2527,7 +2538,7 @@ func openHost(o options, n network) (*host, error) {
 			peers = append(peers, id)
 		}
 	}
-	if err := makeDir(o.dir); err != nil {
+	if err := makeDir(filepath.Clean(o.dir)); err != nil {
 		return nil, err
 	}
 	name := filepath.Join(o.dir, fmt.Sprintf("server-%d.log", o.id))
@@ -2568,7 +2579,13 @@ func runCluster(o options, c *console) error {
 		}
 	}
 	log.Print("help lists the commands")
-	return c.readLines(os.Stdin)
+	if err := c.readLines(os.Stdin); err != nil {
+		return err
+	}
+	if c.cluster.hasStoppedServer() {
+		c.failed.Store(true)
+	}
+	return nil
 }
 
 // A cluster runs each server as a process of its own, so that a crash is a real crash.
@@ -2592,7 +2609,7 @@ func (c *cluster) start(id int) error {
 	if err != nil {
 		return err
 	}
-	args := append([]string{"-id", strconv.Itoa(id), "-ready"}, c.flags...)
+	args := slices.Concat(c.flags, []string{"-id", strconv.Itoa(id), "-ready"})
 	cmd := exec.Command(program, args...)
 	cmd.Stderr = os.Stderr
 	// This pipe stays open as long as the console lives. However the console ends, the server then
@@ -2632,18 +2649,35 @@ func (p *process) wait(id int) {
 	}
 }
 
+func (p *process) hasEnded() bool {
+	select {
+	case <-p.ended:
+		return true
+	default:
+		return false
+	}
+}
+
 // running returns the servers whose processes have not ended, in ascending order.
 func (c *cluster) running() []int {
 	var ids []int
 	for id, p := range c.processes {
-		select {
-		case <-p.ended:
-		default:
+		if !p.hasEnded() {
 			ids = append(ids, id)
 		}
 	}
 	slices.Sort(ids)
 	return ids
+}
+
+// hasStoppedServer reports whether a server has ended with an error.
+func (c *cluster) hasStoppedServer() bool {
+	for _, p := range c.processes {
+		if p.hasEnded() && !p.killed.Load() && p.cmd.ProcessState.ExitCode() > 0 {
+			return true
+		}
+	}
+	return false
 }
 
 // kill ends a server as kill -9 does, and returns when it is gone.
@@ -2729,7 +2763,7 @@ func parseOptions(args []string) (options, error) {
 	if err != nil {
 		return options{}, err
 	}
-	if _, ok := o.addresses[o.id]; o.id != none && !ok {
+	if o.id != none && !o.addresses[o.id].IsValid() {
 		return options{}, fmt.Errorf("there is no server %d; check -n or -peers", o.id)
 	}
 	if err := o.setCommand(flags.Args()); err != nil {

@@ -940,9 +940,9 @@ func TestBecomeLeader(t *testing.T) {
 // TestReplicate has a leader with the log 1 2 5 5, and looks at what its follower S2 gets.
 func TestReplicate(t *testing.T) {
 	type known struct { // what the leader knows about S2
-		NextIndex    int
-		InFlightUpTo int
-		HeartbeatIn  int // ticks
+		NextIndex   int
+		InFlight    bool
+		HeartbeatIn int // ticks
 	}
 	type part struct {
 		PrevLogIndex int
@@ -950,9 +950,10 @@ func TestReplicate(t *testing.T) {
 		Entries      []int
 	}
 	type result struct {
-		Messages     []part
-		InFlightUpTo int
-		HeartbeatIn  int // ticks
+		Messages    []part
+		InFlight    bool
+		LastSent    int
+		HeartbeatIn int // ticks
 	}
 	rows := []struct {
 		rule  string
@@ -961,57 +962,61 @@ func TestReplicate(t *testing.T) {
 	}{
 		{
 			rule:  "[Lead1] A follower that lacks nothing gets no message before the heartbeat is due",
-			given: known{NextIndex: 5, InFlightUpTo: 4, HeartbeatIn: 1},
-			want:  result{InFlightUpTo: 4, HeartbeatIn: 1},
+			given: known{NextIndex: 5, HeartbeatIn: 1},
+			want:  result{HeartbeatIn: 1},
 		},
 		{
 			rule:  "[Lead1] When it is due, the follower gets a message without entries",
-			given: known{NextIndex: 5, InFlightUpTo: 4, HeartbeatIn: 0},
+			given: known{NextIndex: 5, HeartbeatIn: 0},
 			want: result{
-				Messages:     []part{{PrevLogIndex: 4, PrevLogTerm: 5}},
-				InFlightUpTo: 4,
-				HeartbeatIn:  heartbeatInterval,
+				Messages:    []part{{PrevLogIndex: 4, PrevLogTerm: 5}},
+				LastSent:    4,
+				HeartbeatIn: heartbeatInterval,
 			},
 		},
 		{
 			rule:  "[Lead3] A follower that lacks entries gets them at once, from nextIndex on",
-			given: known{NextIndex: 3, InFlightUpTo: 2, HeartbeatIn: 1},
+			given: known{NextIndex: 3, HeartbeatIn: 1},
 			want: result{
-				Messages:     []part{{PrevLogIndex: 2, PrevLogTerm: 2, Entries: []int{5, 5}}},
-				InFlightUpTo: 4,
-				HeartbeatIn:  heartbeatInterval,
+				Messages:    []part{{PrevLogIndex: 2, PrevLogTerm: 2, Entries: []int{5, 5}}},
+				InFlight:    true,
+				LastSent:    4,
+				HeartbeatIn: heartbeatInterval,
 			},
 		},
 		{
 			rule:  "[Lead3] A single entry is enough for that",
-			given: known{NextIndex: 4, InFlightUpTo: 3, HeartbeatIn: 1},
+			given: known{NextIndex: 4, HeartbeatIn: 1},
 			want: result{
-				Messages:     []part{{PrevLogIndex: 3, PrevLogTerm: 5, Entries: []int{5}}},
-				InFlightUpTo: 4,
-				HeartbeatIn:  heartbeatInterval,
+				Messages:    []part{{PrevLogIndex: 3, PrevLogTerm: 5, Entries: []int{5}}},
+				InFlight:    true,
+				LastSent:    4,
+				HeartbeatIn: heartbeatInterval,
 			},
 		},
 		{
 			rule:  "Not in the figure: while the leader waits for a reply, it sends no entries",
-			given: known{NextIndex: 3, InFlightUpTo: 3, HeartbeatIn: 1},
-			want:  result{InFlightUpTo: 3, HeartbeatIn: 1},
+			given: known{NextIndex: 3, InFlight: true, HeartbeatIn: 1},
+			want:  result{InFlight: true, HeartbeatIn: 1},
 		},
 		{
 			rule:  "Not in the figure: but they may be lost, so the next heartbeat has them again",
-			given: known{NextIndex: 4, InFlightUpTo: 4, HeartbeatIn: 0},
+			given: known{NextIndex: 4, InFlight: true, HeartbeatIn: 0},
 			want: result{
-				Messages:     []part{{PrevLogIndex: 3, PrevLogTerm: 5, Entries: []int{5}}},
-				InFlightUpTo: 4,
-				HeartbeatIn:  heartbeatInterval,
+				Messages:    []part{{PrevLogIndex: 3, PrevLogTerm: 5, Entries: []int{5}}},
+				InFlight:    true,
+				LastSent:    4,
+				HeartbeatIn: heartbeatInterval,
 			},
 		},
 		{
 			rule:  "[Lead3] Before the first entry is the placeholder at index 0",
 			given: known{NextIndex: 1, HeartbeatIn: 1},
 			want: result{
-				Messages:     []part{{PrevLogIndex: 0, PrevLogTerm: 0, Entries: []int{1, 2, 5, 5}}},
-				InFlightUpTo: 4,
-				HeartbeatIn:  heartbeatInterval,
+				Messages:    []part{{PrevLogIndex: 0, PrevLogTerm: 0, Entries: []int{1, 2, 5, 5}}},
+				InFlight:    true,
+				LastSent:    4,
+				HeartbeatIn: heartbeatInterval,
 			},
 		},
 	}
@@ -1020,10 +1025,10 @@ func TestReplicate(t *testing.T) {
 			s := newTestServer(state{Role: leader, CurrentTerm: 5, VotedFor: 1, Log: []int{1, 2, 5, 5}})
 			p := s.followers[2]
 			p.nextIndex = row.given.NextIndex
-			p.inFlightUpTo = row.given.InFlightUpTo
+			p.inFlight = row.given.InFlight
 			p.heartbeatAt = s.now + row.given.HeartbeatIn
 			messages := takeStep(s)
-			got := result{InFlightUpTo: p.inFlightUpTo, HeartbeatIn: p.heartbeatAt - s.now}
+			got := result{InFlight: p.inFlight, LastSent: p.lastSent, HeartbeatIn: p.heartbeatAt - s.now}
 			for _, m := range messagesTo(2, messages) {
 				if m.AppendEntries == nil {
 					t.Errorf("a leader sends AppendEntries, and not %s", textOf(m))
@@ -1112,7 +1117,8 @@ func TestAppendEntriesReply(t *testing.T) {
 			p := s.followers[2]
 			p.nextIndex = row.given.NextIndex
 			p.matchIndex = row.given.MatchIndex
-			p.inFlightUpTo = 10 // All entries are under way, so only a refusal makes the leader send more.
+			p.inFlight = true // All entries are in flight, so only a refusal makes the leader send more.
+			p.lastSent = 10
 			s.receive(message{From: 2, Term: row.gets.Term, AppendEntriesReply: &appendEntriesReply{
 				Success:      row.gets.Success,
 				MatchIndex:   row.gets.MatchIndex,
@@ -1121,7 +1127,8 @@ func TestAppendEntriesReply(t *testing.T) {
 			got := known{NextIndex: p.nextIndex, MatchIndex: p.matchIndex}
 			situation := fmt.Sprintf("%+v, ten entries in the log; gets %+v", row.given, row.gets)
 			compare(t, situation, got, row.want)
-			sendsMore := len(messagesTo(2, takeStep(s))) > 0
+			messages := takeStep(s)
+			sendsMore := len(messagesTo(2, messages)) > 0
 			compare(t, situation+"; does S2 get another message?", sendsMore, row.sendsMore)
 		})
 	}
@@ -1145,13 +1152,15 @@ func TestOneBatchInFlight(t *testing.T) {
 	example(t, rule, func(t *testing.T) {
 		s := newTestServer(state{Role: leader, CurrentTerm: 5, VotedFor: 1, Log: []int{5, 5, 5}})
 		s.followers[2].nextIndex = 1
-		s.followers[2].inFlightUpTo = 2
+		s.followers[2].inFlight = true
+		s.followers[2].lastSent = 2
 		var sent []int // messages to S2 after each reply
 		for _, index := range []int{1, 2, 2} {
 			s.receive(message{From: 2, Term: 5, AppendEntriesReply: &appendEntriesReply{
 				Success: true, MatchIndex: index,
 			}})
-			sent = append(sent, len(messagesTo(2, takeStep(s))))
+			messages := takeStep(s)
+			sent = append(sent, len(messagesTo(2, messages)))
 		}
 		compare(t, "S2 confirms entries 1, 2 and 2; the messages that it gets", sent, []int{0, 1, 0})
 	})
@@ -2315,6 +2324,12 @@ func TestDatagrams(t *testing.T) {
 			`{"message":{"from":2,"to":1,"term":3,"appendEntriesReply":{"success":true,"matchIndex":5}}}`,
 		},
 		{
+			datagram{Message: &message{From: 2, To: 1, Term: 3, AppendEntriesReply: &appendEntriesReply{
+				LastLogIndex: 2,
+			}}},
+			`{"message":{"from":2,"to":1,"term":3,"appendEntriesReply":{"success":false,"lastLogIndex":2}}}`,
+		},
+		{
 			datagram{ClientRequest: &request},
 			`{"clientRequest":{"client":"c7","serial":1,"command":"set x \"<&>\""}}`,
 		},
@@ -2723,9 +2738,10 @@ func (w *world) transmit(deliver func()) {
 			delay = 5 * electionTimeout
 		}
 		w.after(w.upTo(delay), func() {
-			if w.stormy == sentInStorm {
-				deliver()
+			if sentInStorm && !w.stormy {
+				return
 			}
+			deliver()
 		})
 	}
 }
@@ -3236,13 +3252,15 @@ func (w *world) judgeMatchIndex(s *server, known map[int]int) {
 // play plays a life, and returns what has gone wrong.
 func (w *world) play() (err error) {
 	defer func() {
-		switch problem := recover().(type) {
-		case nil:
-		case failure:
-			err = errors.New(string(problem))
-		default:
-			err = fmt.Errorf("%v\n%s", problem, debug.Stack())
+		problem := recover()
+		if problem == nil {
+			return
 		}
+		if text, ok := problem.(failure); ok {
+			err = errors.New(string(text))
+			return
+		}
+		err = fmt.Errorf("%v\n%s", problem, debug.Stack())
 	}()
 	timer := limitTime(fmt.Sprintf("the life with -seed %d", w.seed), 20*time.Second)
 	defer timer.Stop()
@@ -3448,7 +3466,13 @@ func model(value, command string) (after, result string) {
 	case "set":
 		return words[2], "ok"
 	case "incr":
-		number, _ := strconv.Atoi(value) // It is 0 if x has no value.
+		if value == "" {
+			return "1", "1"
+		}
+		number, err := strconv.Atoi(value)
+		if err != nil {
+			panic(err) // The clients write only numbers.
+		}
 		sum := strconv.Itoa(number + 1)
 		return sum, sum
 	case "del":
@@ -3698,7 +3722,8 @@ func freePeers(t *testing.T, servers int) string {
 		// Another run of the tests may go on beside this one, so each begins somewhere else. The
 		// system gives the ports from 32,768 on to clients.
 		tried := int(portsTried.Add(1))
-		port := 10_000 + (100*os.Getpid()+tried)%20_000
+		offset := 100*os.Getpid() + tried
+		port := 10_000 + offset%20_000
 		address := fmt.Sprintf("127.0.0.1:%d", port)
 		conn, err := net.ListenPacket("udp", address)
 		if err != nil { // Perhaps somebody else has it.
@@ -3914,9 +3939,14 @@ func TestNoMajority(t *testing.T) {
 	}
 }
 
-// TestSlowServer has a server that answers an attempt only after the client has given up on it. The
-// next attempt must find that answer, and must not mistake an older one for it.
-func TestSlowServer(t *testing.T) {
+// scriptedServer is a port at which a test answers a client by hand.
+type scriptedServer struct {
+	t      *testing.T
+	socket *socket
+}
+
+func newScriptedServer(t *testing.T) (*scriptedServer, *client) {
+	t.Helper()
 	addresses, err := parsePeers(freePeers(t, 1))
 	if err != nil {
 		t.Fatal(err)
@@ -3925,22 +3955,81 @@ func TestSlowServer(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer sock.conn.Close()
-	c := newClient(addresses, time.Millisecond)
+	t.Cleanup(func() { sock.conn.Close() })
+	return &scriptedServer{t: t, socket: sock}, newClient(addresses, time.Millisecond)
+}
+
+// answer waits for the next request, and sends these replies to its sender.
+func (s *scriptedServer) answer(replies ...clientReply) {
+	_, from, err := s.socket.conn.ReadFromUDPAddrPort(make([]byte, maxDatagram))
+	if err != nil {
+		s.t.Error(err)
+		return
+	}
+	for _, reply := range replies {
+		s.socket.send(from, datagram{ClientReply: &reply})
+	}
+}
+
+// TestSlowServer has a server that answers an attempt only after the client has given up on it. The
+// next attempt must find that answer, and must not mistake an older one for it.
+func TestSlowServer(t *testing.T) {
+	s, c := newScriptedServer(t)
 	older := c.newRequest("get x")
 	request := c.newRequest("incr n")
-
 	if a := c.ask(1, request, time.Millisecond); !errors.Is(a.err, errNoAnswer) {
 		t.Fatalf("the server is silent, and the answer is %v", a)
 	}
-	_, from, err := sock.conn.ReadFromUDPAddrPort(make([]byte, maxDatagram))
+	s.answer(newReply(older, "old", nil), newReply(request, "1", nil))
+	compare(t, "the second attempt", c.ask(1, request, 5*time.Second).String(), "1")
+}
+
+// TestDoubledRefusal has a refusal that arrives twice. The second copy must not count for the next
+// attempt, or the client would say that nothing was done, although the server may lead by then.
+func TestDoubledRefusal(t *testing.T) {
+	s, c := newScriptedServer(t)
+	request := c.newRequest("incr n")
+	refusal := newReply(request, "", errNotLeader)
+	first := make(chan answer)
+	go func() { first <- c.ask(1, request, 5*time.Second) }()
+	s.answer(refusal, refusal)
+	if a := <-first; !errors.Is(a.err, errNotLeader) {
+		t.Fatalf("the server refuses, and the answer is %v", a)
+	}
+	if a := c.ask(1, request, 50*time.Millisecond); !errors.Is(a.err, errNoAnswer) {
+		t.Errorf("now the server is silent, and the answer is %v", a)
+	}
+}
+
+// TestNobodyThere has a client without servers. It knows that its command was not carried out.
+func TestNobodyThere(t *testing.T) {
+	if runtime.GOOS == "windows" {
+		t.Skip("Windows does not tell a client that nobody has a port")
+	}
+	addresses, err := parsePeers(freePeers(t, 3))
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, reply := range []clientReply{newReply(older, "old", nil), newReply(request, "1", nil)} {
-		sock.send(from, datagram{ClientReply: &reply})
+	c := newClient(addresses, time.Millisecond)
+	c.patience = 100 * time.Millisecond
+	if _, err := c.askLeader("incr n"); !errors.Is(err, errUnreachable) {
+		t.Errorf("no server is running, and the error is %v", err)
 	}
-	compare(t, "the second attempt", c.ask(1, request, 5*time.Second).String(), "1")
+}
+
+// TestLongTypedLine has a line of the length at which a terminal cuts. The null device is the same
+// kind of file as a terminal.
+func TestLongTypedLine(t *testing.T) {
+	terminal, err := os.Open(os.DevNull)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer terminal.Close()
+	line := strings.Repeat("a", 4095) + "\n"
+	expectError(t, "a typed line of 4,096 bytes", checkTyping(line, terminal), "the terminal has cut")
+	if err := checkTyping(line[1:], terminal); err != nil {
+		t.Errorf("a typed line of 4,095 bytes: %v", err)
+	}
 }
 
 // TestLines types lines that are no commands, others at the wrong place, and some that are fine.
@@ -3958,7 +4047,7 @@ func TestLines(t *testing.T) {
 		{"\x1b[A", "error: arrow keys do not work here; for line editing, use rlwrap go run ."},
 		{"hello", `error: unknown command "hello"; see help`},
 		{"@2 hello", `error: unknown command "hello"; see help`},
-		{"@2 kill 3", "error: this takes no @; name the servers after it"},
+		{"@2 kill 3", "error: name the servers after the command, as in kill 2"},
 		{"get", "error: get needs KEY, and nothing else"},
 		{"@4 get x", "error: there is no server 4"},
 		{"@2 get x", "error: not the leader"},
@@ -4288,6 +4377,25 @@ func TestSecondCluster(t *testing.T) {
 	}
 }
 
+// TestStoppedServer removes the file of a follower, which stops at its next write. All commands
+// succeed, but the exit code must show that something went wrong.
+func TestStoppedServer(t *testing.T) {
+	if runtime.GOOS == "windows" {
+		t.Skip("Windows does not remove a file that is open")
+	}
+	t.Parallel()
+	s := newSession(t)
+	console := s.console
+	if err := os.Remove(s.file(3)); err != nil {
+		t.Fatal(err)
+	}
+	s.expect("@1 timeout", "ok")
+	s.expect("set x 1", "ok")
+	s.expect("tick 5", "ok")
+	s.end()
+	compare(t, "the exit code", console.ProcessState.ExitCode(), 1)
+}
+
 // viewOf returns what a server answers to look. That must fit into a datagram.
 func viewOf(t *testing.T, s *server) view {
 	t.Helper()
@@ -4389,6 +4497,9 @@ func TestNotes(t *testing.T) {
 	blocks := strings.Split(notes, "```")
 	for i := 1; i < len(blocks); i += 2 { // every other one is between two fences
 		kind, text, _ := strings.Cut(blocks[i], "\n")
+		if len(lessons) == 0 && (kind == "raft" || kind == "text") {
+			t.Fatalf("NOTES.md has a block %q before any that starts a cluster", kind)
+		}
 		switch kind {
 		case "sh":
 			lessons = append(lessons, &lesson{command: strings.TrimSpace(text)})

@@ -947,6 +947,15 @@ func checksum(record string) string {
 	return fmt.Sprintf("%08x", crc32.ChecksumIEEE([]byte(record)))
 }
 
+// recordOf is the reverse of lineOf.
+func recordOf(line string) (string, error) {
+	sum, record, ok := strings.Cut(strings.TrimSuffix(line, "\n"), " ")
+	if !ok || sum != checksum(record) {
+		return "", errors.New("wrong checksum")
+	}
+	return record, nil
+}
+
 // replay returns the state that a file holds, and how many of its bytes are finished lines.
 func replay(data, header string) (state persistentState, size int, err error) {
 	state = initialState()
@@ -955,34 +964,40 @@ func replay(data, header string) (state persistentState, size int, err error) {
 	if headerIsUnfinished {
 		return state, 0, nil // This includes the empty file.
 	}
-	records, ok := strings.CutPrefix(data, headerLine)
-	if !ok {
-		found, _, _ := strings.Cut(data, "\n")
-		want := strings.TrimSpace(headerLine)
-		err := fmt.Errorf("it begins with %.80q, not with %q; check -n, or use another -dir", found, want)
+
+	firstLine, rest, _ := strings.Cut(data, "\n") // Without a newline, the next checks fail.
+	found, err := recordOf(firstLine)
+	if err != nil {
+		return persistentState{}, 0, damageError(1, err)
+	}
+	if found != header {
+		err := fmt.Errorf("it is for %.80q, not for %q; check -n, or use another -dir", found, header)
 		return persistentState{}, 0, err
 	}
 
 	size = len(headerLine)
 	lineNumber := 1
-	for line := range strings.Lines(records) {
+	for line := range strings.Lines(rest) {
 		if !strings.HasSuffix(line, "\n") {
 			break // This is the unfinished last line.
 		}
 		lineNumber++
 		if err := state.replayLine(line); err != nil {
-			err = fmt.Errorf("line %d is damaged: %w; start only the other servers, with -id", lineNumber, err)
-			return persistentState{}, 0, err
+			return persistentState{}, 0, damageError(lineNumber, err)
 		}
 		size += len(line)
 	}
 	return state, size, nil
 }
 
+func damageError(lineNumber int, err error) error {
+	return fmt.Errorf("line %d is damaged: %w; start only the other servers, with -id", lineNumber, err)
+}
+
 func (state *persistentState) replayLine(line string) error {
-	sum, record, ok := strings.Cut(strings.TrimSuffix(line, "\n"), " ")
-	if !ok || sum != checksum(record) {
-		return errors.New("wrong checksum")
+	record, err := recordOf(line)
+	if err != nil {
+		return err
 	}
 	if text, ok := strings.CutPrefix(record, "term "); ok {
 		return state.replayTerm(text)
@@ -1866,26 +1881,33 @@ func (c *client) askLeader(command string) (string, error) {
 	if err := request.check(); err != nil {
 		return "", err
 	}
-	var lastErr error
-	mayBeInLog := false
+	var unreachable error
+	wasRefused := false
+	wasSilent := false
 	deadline := time.Now().Add(c.patience)
 	for time.Now().Before(deadline) {
 		a := c.ask(c.ids[c.firstToAsk], request, answerTimeout)
 		switch {
 		case errors.Is(a.err, errNoAnswer):
-			mayBeInLog = true
-		case errors.Is(a.err, errNotLeader), errors.Is(a.err, errUnreachable):
-			lastErr = a.err
+			wasSilent = true
+		case errors.Is(a.err, errNotLeader):
+			wasRefused = true
+		case errors.Is(a.err, errUnreachable):
+			unreachable = a.err
 		default:
 			return a.result, a.err
 		}
 		c.firstToAsk = (c.firstToAsk + 1) % len(c.ids)
 		time.Sleep(retryPause)
 	}
-	if mayBeInLog {
+	switch {
+	case wasSilent: // That server may have the command in its log, whatever the others say.
 		return "", errNoAnswer
+	case wasRefused:
+		return "", errors.New("no leader; is a majority running? If frozen, type @1 timeout")
+	default:
+		return "", fmt.Errorf("%w; are the servers running, with this -n?", unreachable)
 	}
-	return "", fmt.Errorf("no leader (%w); start a majority, or if frozen, type @1 timeout", lastErr)
 }
 
 // An answer is the outcome of a command at one server.
@@ -2189,13 +2211,14 @@ const help = `set KEY VALUE    write; VALUE is the rest of the line
 get KEY          read
 del KEY          delete
 incr KEY [N]     add N, or 1
-look             show all servers side by side; go run . live repeats it
+look             show all servers; in another terminal, try go run . live
 peek KEY         read a server's own table, which may be behind
 timeout          let the election timeout elapse now; try @2 timeout
 freeze           stop the clock
 thaw             let it run again
 tick [N]         let N ticks pass, or 1, even if the clock stands still
 cut 2,3          cut all wires of servers 2 and 3
+@1,2 cut 3       cut only the wires from servers 1 and 2 to server 3
 heal             repair all wires
 watch LEVEL      narrate nothing (0), events (1), or messages, too (2)
 kill 2,3         kill the processes of servers 2 and 3, as kill -9 does
@@ -2423,7 +2446,7 @@ func (c *console) tick(targets []int, argument string) error {
 // manage kills or starts the servers in a list.
 func (c *console) manage(targets []int, list string, action func(*cluster, int) error) error {
 	if c.cluster == nil {
-		return errors.New("this works only in the terminal that has started the cluster")
+		return errors.New("this terminal has not started the cluster; use kill -9 and go run . -id N")
 	}
 	if len(targets) > 0 || list == "" {
 		return errors.New("name the servers after the command, as in kill 2")
@@ -2735,7 +2758,7 @@ func parseOptions(args []string) (options, error) {
 	count := flags.Int("n", 3, "the `number` of servers, at local ports from 9001 on")
 	peers := flags.String("peers", "", "instead of -n, all `servers`: 1=HOST:PORT,2=HOST:PORT and so on")
 	flags.StringVar(&o.dir, "dir", "data", "the `directory` of the servers' files")
-	flags.DurationVar(&o.tickLength, "tick", 50*time.Millisecond, "the `length` of a tick; 10ms is as in the paper")
+	flags.DurationVar(&o.tickLength, "tick", 50*time.Millisecond, "the `length` of a tick; the paper has 10ms")
 	flags.BoolVar(&o.freeze, "freeze", false, "begin with clocks that stand still")
 	flags.BoolVar(&o.sayReady, "ready", false, "for programs: with -id, print ready when the server is")
 	flags.Func("watch", "the `level`: narrate nothing (0), events (1, the default) or all (2)", o.setWatch)
@@ -2754,6 +2777,9 @@ func parseOptions(args []string) (options, error) {
 
 	if o.tickLength < time.Millisecond {
 		return options{}, errors.New("-tick is 1ms or more")
+	}
+	if o.dir == "" {
+		return options{}, errors.New("-dir needs the name of a directory")
 	}
 	if *peers != "" {
 		o.addresses, err = parsePeers(*peers)

@@ -4275,6 +4275,7 @@ func TestExitCodes(t *testing.T) {
 		{[]string{"-id", "4"}, 2, "there is no server 4"},
 		{[]string{"-id", "0"}, 2, "servers are numbered from 1"},
 		{[]string{"-tick", "0"}, 2, "-tick is 1ms or more"},
+		{[]string{"-dir", ""}, 2, "-dir needs the name"},
 		{[]string{"-watch", "3"}, 2, "the level is 0, 1 or 2"},
 		{[]string{"-peers", "127.0.0.1:9001"}, 2, "want N=HOST:PORT"},
 		{[]string{"-peers", "0=127.0.0.1:1"}, 2, "want N=HOST:PORT"},
@@ -4290,7 +4291,7 @@ func TestExitCodes(t *testing.T) {
 		{[]string{"-id", ""}, 2, "servers are numbered from 1"},
 		{[]string{"live", "-n", "5"}, 2, "flags come before it"},
 		{[]string{"live", "x"}, 2, "live takes no argument"},
-		{[]string{"-peers", peers, "kill", "1"}, 1, "the terminal that has started the cluster"},
+		{[]string{"-peers", peers, "kill", "1"}, 1, "has not started the cluster"},
 		{[]string{"-peers", peers, "look"}, 1, "no answer"},
 		{[]string{"-h"}, 0, "-peers"},
 	}
@@ -4324,7 +4325,7 @@ func TestFolders(t *testing.T) {
 		{
 			problem: "the file has the line ends of Windows",
 			file:    strings.ReplaceAll(lineOf(testHeader(1))+lineOf("term 1 vote 1"), "\n", "\r\n"),
-			want:    "begins with",
+			want:    "line 1 is damaged",
 		},
 	}
 	for _, row := range rows {

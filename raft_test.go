@@ -1351,6 +1351,33 @@ func TestClients(t *testing.T) {
 	}
 }
 
+// TestRefusedRequests has requests that a server refuses. Nothing but the error must come of them.
+func TestRefusedRequests(t *testing.T) {
+	type result struct {
+		Entries int
+		Waiting int
+		Replies int
+	}
+	rows := []struct {
+		rule    string
+		given   state
+		command string
+	}{
+		{rule: "What is no command never enters a log", given: state{Role: leader}, command: "hello"},
+		{rule: "At a follower, nobody waits for an answer", given: state{Role: follower}, command: "get x"},
+	}
+	client := testAddress(5000)
+	for _, row := range rows {
+		example(t, row.rule, func(t *testing.T) {
+			replies := mailbox{}
+			h := newTestHost(newTestServer(row.given), replies)
+			h.receiveRequest(client, clientRequest{Client: "c1", Serial: 1, Command: row.command})
+			got := result{Entries: h.server.lastLogIndex(), Waiting: len(h.waiting), Replies: len(replies[client])}
+			compare(t, fmt.Sprintf("%v gets %q", row.given, row.command), got, result{Replies: 1})
+		})
+	}
+}
+
 // TestRepeatedRequests has a leader that gets two requests of one client, each from another port.
 // Then both are committed.
 func TestRepeatedRequests(t *testing.T) {
@@ -1390,6 +1417,8 @@ func TestRepeatedRequests(t *testing.T) {
 
 // notebook is an environment that notes in which order a server uses it.
 type notebook struct {
+	environment // It is nil, and lets this compile if an exercise gives the interface more methods.
+
 	saveError error
 	done      []string
 	applied   []string
@@ -2617,6 +2646,7 @@ func (w *world) turn(n *node) {
 	case err != nil:
 		w.fail("Step", "S%d stops: %v", n.id, err)
 	default:
+		w.judgeMachine(n.host)
 		n.whenFree(func() { w.turn(n) })
 	}
 }
@@ -3006,7 +3036,6 @@ func (w *world) fail(property, format string, args ...any) {
 // seen is what the judge has seen of a process. It looks closely only at what has changed since.
 type seen struct {
 	commitIndex  int
-	lastApplied  int
 	lastLogIndex int
 	lastLogTerm  int
 }
@@ -3024,9 +3053,6 @@ func (w *world) judge(n *node) {
 	if s.commitIndex < n.seen.commitIndex {
 		w.fail("commitIndex", "that of S%d falls from %d to %d", n.id, n.seen.commitIndex, s.commitIndex)
 	}
-	if s.lastApplied > n.seen.lastApplied {
-		w.judgeMachine(n.host)
-	}
 	if !w.conditions.snapshots {
 		w.judgeLog(n)
 	} else if !slices.IsSorted(termsOf(s.log)) {
@@ -3034,7 +3060,6 @@ func (w *world) judge(n *node) {
 	}
 	n.seen = seen{
 		commitIndex:  s.commitIndex,
-		lastApplied:  s.lastApplied,
 		lastLogIndex: s.lastLogIndex(),
 		lastLogTerm:  s.lastLogTerm(),
 	}
@@ -4638,9 +4663,11 @@ func testCopy(t *testing.T, source string) (output string, passed bool) {
 //	go test ./...             whether everything else still works
 //
 // The first exercises take a few lines, and the last one takes some evenings. You can do them in
-// any order. The tests judge what servers do, and how they do it is up to you. But some mistakes
-// show only when several things go wrong together, and only the simulator finds them. So an
-// exercise is solved when both commands pass.
+// any order. Some mistakes show only when several things go wrong together, and only the simulator
+// finds them. So an exercise is solved when both commands pass.
+//
+// The tables make servers without the fields that you add. So the zero value of such a field must
+// mean that everything is as before.
 
 // ask gives a command to a server, and returns the answer that it has after 20 ticks.
 func (g *group) ask(id int, command string) string {
@@ -4668,12 +4695,12 @@ func TestExercise1(t *testing.T) {
 		{"cas x 1 2", "ok"},
 		{"get x", "2"},
 		{"cas x 1 3", "error: "},
+		{"cas x 2", "error: "},
 		{"get x", "2"},
 		{"cas x 2 two  words", "ok"},
 		{"get x", "two  words"},
 		{"cas y 1 2", "error: "},
 		{"cas y (none) 2", "error: "}, // It has no value, not even this one.
-		{"cas y 1", "error: "},
 		{"get y", "(none)"},
 	}
 	st := newStore()
@@ -4713,9 +4740,9 @@ func TestExercise2(t *testing.T) {
 }
 
 // TestExercise3 has a follower whose log conflicts with the leader's in a thousand places. All that
-// comes before them is equal, and need not be sent again. The reply needs another field. Without
-// it, a refusal must lead to the same as before. (The leader may have entries of the follower's
-// conflicting term, too. It must not skip those.)
+// comes before them is equal, and need not be sent again. The reply needs two more fields: the term
+// that conflicts, and its first index. (The leader may have entries of that term, too. It must not
+// skip those.)
 func TestExercise3(t *testing.T) {
 	runOnlyIfNamed(t, "Exercise")
 	rows := []struct {
@@ -4759,7 +4786,8 @@ func TestExercise3(t *testing.T) {
 
 // TestExercise4 has a path that loses datagrams of more than 1,500 bytes, as some real ones do. A
 // follower behind it lacks many entries, and the leader sends it a large datagram again and again.
-// Later the path is mended.
+// Later the path is mended. A heartbeat stays one message, and the follower must get one before its
+// election timeout elapses. So let a batch shrink at once, and grow again step by step.
 func TestExercise4(t *testing.T) {
 	runOnlyIfNamed(t, "Exercise")
 	g := newGroup(t, 4, nil, nil, nil)
@@ -4778,7 +4806,7 @@ func TestExercise4(t *testing.T) {
 	}
 	catchUp(g, "the path is mended")
 	if largest < maxDatagram/4 {
-		t.Fatal("the path is mended, and the leader still sends only small datagrams: firstBatch in chapter 9")
+		t.Fatal("the path is mended, and the leader still sends only small datagrams: sendAppendEntries in chapter 5")
 	}
 }
 
@@ -4794,11 +4822,11 @@ func catchUp(g *group, situation string) {
 	}
 	g.pass(5000)
 	if !g.hasFirstLeader() {
-		g.t.Fatalf("%s, and a follower believes that its leader is dead: firstBatch in chapter 9", situation)
+		g.t.Fatalf("%s, and a follower believes that its leader is dead: sendAppendEntries in chapter 5", situation)
 	}
 	if g.servers[2].lastLogIndex() < g.servers[1].lastLogIndex() {
 		g.t.Fatalf("%s, and after 5,000 ticks a follower still lacks some of 2,000 entries: "+
-			"firstBatch in chapter 9", situation)
+			"sendAppendEntries in chapter 5", situation)
 	}
 }
 
@@ -4841,8 +4869,8 @@ func TestExercise5(t *testing.T) {
 // TestExercise6 has a server that was cut off. Its election timeout has elapsed again and again, so
 // it may come back with a high term. What you add comes before startElection, which stays as it is.
 // A server that has heard from a leader within minElectionTimeout wants no election, and the leader
-// does not want one, either. (The command timeout calls startElection, so it still deposes a
-// leader.)
+// does not want one, either. (RequestVote itself is answered as before, so the command timeout
+// still deposes a leader.)
 func TestExercise6(t *testing.T) {
 	runOnlyIfNamed(t, "Exercise")
 	for ticks := 50; ticks < 100; ticks++ {
@@ -4872,11 +4900,13 @@ func TestExercise6(t *testing.T) {
 // be sure that nobody else leads. Clocks may stand still, so a lease is not enough. (Without
 // exercise 2, a new leader does not know what is committed until it gets a write. So until then,
 // even a read needs an entry.) Think of late replies, too: a refusal by [AE1] confirms nothing.
+// A read must not wait for a tick, and must not change the store, not even its latest replies.
 func TestExercise7(t *testing.T) {
 	runOnlyIfNamed(t, "Exercise")
 	t.Run("ReadAndOldReply", testReadAndOldReply)
 	t.Run("ReadWithoutTicks", testReadWithoutTicks)
 	t.Run("ReadAndSecondTerm", testReadAndSecondTerm)
+	t.Run("ReadAndRefusal", testReadAndRefusal)
 }
 
 // leaderWithX returns three servers. S1 leads them, and x is 1.
@@ -4971,15 +5001,60 @@ func testReadAndSecondTerm(t *testing.T) {
 	}
 }
 
+// testReadAndRefusal has a message from an earlier term of S1, which S3 refuses by [AE1]. That refusal
+// has the present term of S1, and arrives after S1 was deposed.
+func testReadAndRefusal(t *testing.T) {
+	g := leaderWithX(t)
+	var old message
+	g.onSend = func(m message) {
+		if m.To == 3 {
+			old = m
+		}
+	}
+	for range 20 {
+		g.ask(1, "get x")
+	}
+	g.onSend = nil
+	g.talk()
+
+	g.start(1, 3, g.servers[1].persistentState)
+	g.elect(1)
+	if g.ask(1, "set x 1") != "ok" {
+		t.Fatal("S1 has started again, and does not lead the next term")
+	}
+	g.talk()
+
+	var refusal message
+	g.connect(2, 3)
+	g.onSend = func(m message) { refusal = m }
+	g.underWay = append(g.underWay, old)
+	g.talk()
+	g.onSend = nil
+
+	g.elect(2)
+	if g.ask(2, "set x 2") != "ok" {
+		t.Fatal("S2 cannot take the place of S1, which is cut off")
+	}
+	g.submit(1, "get x")
+	g.talk()
+	g.underWay = append(g.underWay, refusal)
+	g.talk()
+	if g.answer == "1" {
+		t.Fatal("x is 2, and a leader that was deposed answers 1, since it counts a refusal by [AE1]: " +
+			"Ongaro's thesis, 6.4")
+	}
+}
+
 // TestExercise8 is about snapshots. A method compact() of the host replaces all entries that were
 // applied by a snapshot of the store. The simulator finds this method and calls it now and then. A
-// real server calls it when it likes, but here its file must stay below a megabyte.
+// real server must keep its file below a megabyte. Let it go by that size, and not by the number of
+// entries, since in the simulator nobody else may call compact().
 //
 // A snapshot has to be a line in the file, since the simulator saves nothing else. A crash may come
 // after each line, and no entry may be missing then. So the snapshot and the entries after it
 // belong in one line, as the term and the vote do. In these tests, it fits into one datagram.
 // Figure 13 shows how to send larger ones. A follower that still lacks old entries needs the
-// snapshot.
+// snapshot, and that message waits for the disk, like all but AppendEntries.
 //
 // A real server has to replace its file now and then. The new one needs the header, currentTerm and
 // votedFor, too, and not only what a step changes. No test kills a server while it replaces its
@@ -4987,8 +5062,7 @@ func testReadAndSecondTerm(t *testing.T) {
 //
 // The log stays a slice of entries, and its first element may stand for all that came before. What
 // is in a snapshot is committed, so hasEntry must say yes to all of it. Late messages ask about it,
-// and receiveMessage does, too. The tests make states without new fields, so their zero values must
-// mean that there is no snapshot. The simulator may call compact() even if there is nothing to
+// and receiveMessage does, too. The simulator may call compact() even if there is nothing to
 // replace.
 func TestExercise8(t *testing.T) {
 	runOnlyIfNamed(t, "Exercise")

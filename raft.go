@@ -100,7 +100,7 @@ type server struct {
 	electionAt int          // the tick at which the election timeout elapses
 	random     *rand.Rand   // draws the length of election timeouts
 	outbox     []message    // messages that have not been sent yet
-	savedUpTo  int          // entries after this index have not been saved yet
+	savedUpTo  int          // the log is on the disk up to this index
 
 	// narrate tells a person what happens. You can skip the lines that call it.
 	narrate func(rule, format string, args ...any)
@@ -111,7 +111,7 @@ type progress struct {
 	nextIndex  int // the index of the next entry to send
 	matchIndex int // the highest index that the follower is known to have; it only rises
 
-	// The figure takes these for granted, too.
+	// These are not in the figure. They decide when the follower gets its next message.
 	heartbeatAt int  // the tick at which the next heartbeat is due
 	inFlight    bool // entries were sent, and the leader is waiting for the reply
 	lastSent    int  // the index of the last of these entries
@@ -260,7 +260,7 @@ func (s *server) submit(command string) error {
 	return nil
 }
 
-// step carries out the rules that depend on time or on several inputs.
+// step carries out the standing rules, which apply whenever their condition holds.
 func (s *server) step() {
 	if s.role != leader && s.now >= s.electionAt { // [Fol2] [Cand4]
 		s.startElection()
@@ -457,7 +457,8 @@ func (s *server) handleAppendEntries(m message) appendEntriesReply {
 	s.storeEntries(args.PrevLogIndex+1, args.Entries) // [AE3] [AE4]
 
 	// The log matches the leader's up to lastNewIndex. Entries after that may still conflict, so they
-	// must not be committed. In a late message, lastNewIndex can be below commitIndex, which stays.
+	// must not be committed. Unlike the figure, this compares after taking the minimum. Otherwise a
+	// late message, with a small lastNewIndex, could lower commitIndex.
 	lastNewIndex := args.PrevLogIndex + len(args.Entries)
 	committed := min(args.LeaderCommit, lastNewIndex)
 	if committed > s.commitIndex { // [AE5]
@@ -502,13 +503,14 @@ func (s *server) handleAppendEntriesReply(m message) {
 		p.matchIndex = max(p.matchIndex, reply.MatchIndex)
 		p.nextIndex = max(p.nextIndex, reply.MatchIndex+1)
 		if reply.MatchIndex >= p.lastSent {
-			p.inFlight = false
+			p.inFlight = false // All that was sent has arrived.
 		}
 		return
 	}
 
 	// [Lead3] The leader goes back by one entry, or at once to the end of a shorter log. After a late
-	// or doubled refusal, that is too far back. It does no harm: the leader only sends more entries.
+	// or doubled refusal, that is too far back. This is safe, but it takes time to send entries again.
+	// NOTES.md says why nextIndex may even fall below matchIndex.
 	next := min(p.nextIndex-1, reply.LastLogIndex+1)
 	p.nextIndex = max(next, 1)
 	p.inFlight = false // So the next step retries.
@@ -544,8 +546,8 @@ func (s *server) advanceCommitIndex() {
 	}
 }
 
-// isOnMajority reports whether a majority stores the entry at this index. The leader counts its own
-// copy: it has saved an entry before it takes any reply about it, and before it applies it.
+// isOnMajority reports whether a majority stores the entry at this index. The leader's own copy
+// counts, since perform saves an entry before any reply is read and before the entry is applied.
 func (s *server) isOnMajority(index int) bool {
 	copies := 1 // the leader's own
 	for _, peer := range s.peers {
@@ -570,10 +572,9 @@ type environment interface {
 
 // perform carries out what the rules have decided. After an error, the server must stop.
 //
-// A vote, a reply to the leader and a response to a client are promises. They must hold even after a
-// crash, so they wait for the disk. AppendEntries promises nothing, so it leaves at once, and all
-// servers write at the same time. (If the leader crashes before its own write, the followers merely
-// have entries that are not committed.)
+// What a server says must still hold after a crash. So RequestVote, all replies and the responses to
+// clients wait for the disk. For speed, AppendEntries does not, and all servers write at the same
+// time. If the leader crashes before its write, the followers merely have uncommitted entries.
 func (s *server) perform(env environment) error {
 	var afterSave []message
 	for _, m := range s.outbox {
@@ -1056,7 +1057,7 @@ func (state *persistentState) replayEntry(text string) error {
 	if e.Term > state.currentTerm {
 		return errors.New("its term is later than currentTerm")
 	}
-	state.log = state.log[:index]
+	state.log = state.log[:index] // If the index is there already, this repeats [AE3].
 	state.log = append(state.log, e)
 	return nil
 }
@@ -1280,8 +1281,8 @@ func (h *host) receive(from netip.AddrPort, d datagram) error {
 // members. The server then stops before it saves or sends anything.
 func (h *host) receiveMessage(m message) error {
 	s := h.server
-	isFromLeader := m.AppendEntries != nil && m.Term == s.currentTerm
-	if isFromLeader && s.leaderID != none && s.leaderID != m.From {
+	claimsThisTerm := m.AppendEntries != nil && m.Term == s.currentTerm
+	if claimsThisTerm && s.leaderID != none && s.leaderID != m.From {
 		return fmt.Errorf("S%d and S%d both lead, but a term has at most one leader", s.leaderID, m.From)
 	}
 
@@ -1385,6 +1386,7 @@ func loop(h handler, ticks <-chan struct{}, packets <-chan packet) error {
 	}
 }
 
+// takeInput waits for one input. Nobody else receives, so a queued input needs no waiting.
 func takeInput(h handler, ticks <-chan struct{}, packets <-chan packet) error {
 	select {
 	case <-ticks:
@@ -1515,8 +1517,8 @@ func (e *entry) UnmarshalText(text []byte) error {
 	return nil
 }
 
-// firstBatch returns the first entries, as many as fit into a datagram. Even the longest command
-// fits.
+// firstBatch returns the first entries, as many as fit into a datagram. It takes at least one, which
+// fits since a command has at most maxCommand bytes.
 func firstBatch(entries []entry) []entry {
 	const (
 		messageOverhead = 500 // bytes around all entries, at most
@@ -1528,7 +1530,7 @@ func firstBatch(entries []entry) []entry {
 		escapes := strings.Count(e.Command, `"`) + strings.Count(e.Command, `\`)
 		size += entryOverhead + len(e.Command) + escapes
 		if size > maxDatagram {
-			return entries[:i]
+			return entries[:max(i, 1)]
 		}
 	}
 	return entries
@@ -1595,7 +1597,7 @@ func (l *lab) advance() error {
 // wires is a network on which a person can cut the wires to other servers, and watch the messages.
 type wires struct {
 	network   network      // the real one
-	cutOff    map[int]bool // Messages from and to these servers get lost. It may list this one.
+	cutOff    map[int]bool // messages from and to these servers get lost; this server may be one
 	narrating bool
 }
 
@@ -2605,7 +2607,7 @@ func runCluster(o options, c *console) error {
 	if err := c.readLines(os.Stdin); err != nil {
 		return err
 	}
-	if c.cluster.hasStoppedServer() {
+	if c.cluster.failed.Load() {
 		c.failed.Store(true)
 	}
 	return nil
@@ -2615,6 +2617,7 @@ func runCluster(o options, c *console) error {
 type cluster struct {
 	flags     []string // for all servers
 	processes map[int]*process
+	failed    atomic.Bool // records that a server has stopped with an error
 }
 
 type process struct {
@@ -2632,7 +2635,7 @@ func (c *cluster) start(id int) error {
 	if err != nil {
 		return err
 	}
-	args := slices.Concat(c.flags, []string{"-id", strconv.Itoa(id), "-ready"})
+	args := slices.Concat([]string{"-id", strconv.Itoa(id), "-ready"}, c.flags)
 	cmd := exec.Command(program, args...)
 	cmd.Stderr = os.Stderr
 	// This pipe stays open as long as the console lives. However the console ends, the server then
@@ -2657,19 +2660,22 @@ func (c *cluster) start(id int) error {
 
 	p := &process{cmd: cmd, ended: make(chan struct{})}
 	c.processes[id] = p
-	go p.wait(id)
+	go c.wait(id, p)
 	return nil
 }
 
-// wait waits for the end of the process. A server that stops says why, but one that a signal ends
-// cannot, so this reports it.
-func (p *process) wait(id int) {
+// wait waits for the end of a server's process.
+func (c *cluster) wait(id int, p *process) {
 	defer close(p.ended)
 	err := p.cmd.Wait()
-	gotSignal := p.cmd.ProcessState.ExitCode() < 0
-	if gotSignal && !p.killed.Load() {
-		log.Printf("S%d has ended: %v", id, err)
+	if err == nil || p.killed.Load() {
+		return
 	}
+	if p.cmd.ProcessState.ExitCode() > 0 {
+		c.failed.Store(true) // The server has said why.
+		return
+	}
+	log.Printf("S%d has ended: %v", id, err) // A signal from outside is an experiment, not a failure.
 }
 
 func (p *process) hasEnded() bool {
@@ -2691,16 +2697,6 @@ func (c *cluster) running() []int {
 	}
 	slices.Sort(ids)
 	return ids
-}
-
-// hasStoppedServer reports whether a server has ended with an error.
-func (c *cluster) hasStoppedServer() bool {
-	for _, p := range c.processes {
-		if p.hasEnded() && !p.killed.Load() && p.cmd.ProcessState.ExitCode() > 0 {
-			return true
-		}
-	}
-	return false
 }
 
 // kill ends a server as kill -9 does, and returns when it is gone.
@@ -2731,6 +2727,8 @@ func (c *cluster) killAll() {
 const usage = `go run . [FLAGS]            start a cluster and a console; type help there
 go run . [FLAGS] COMMAND    give one command to the running cluster, such as get x
 go run . [FLAGS] live       draw its servers, again and again
+
+Flags come first. All words after them belong to the command.
 
 `
 
@@ -2855,7 +2853,8 @@ func parsePeers(list string) (map[int]netip.AddrPort, error) {
 		if err != nil {
 			return nil, fmt.Errorf("-peers has %q: %w", peer, err)
 		}
-		for otherID, other := range addresses {
+		for _, otherID := range slices.Sorted(maps.Keys(addresses)) {
+			other := addresses[otherID]
 			if id == otherID || address == other {
 				return nil, fmt.Errorf("-peers has the number or the address of %q twice", peer)
 			}

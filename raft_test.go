@@ -4093,7 +4093,8 @@ func TestLines(t *testing.T) {
 		{"@1 set x " + strings.Repeat("a", maxCommand-len("set x ")), "ok"},
 		{"set y error: server unreachable", "ok"},
 		{"kill 3", "ok"},
-		{"@1,3 peek y", "S1: error: server unreachable\nS3: error: server unreachable"}, // Only S3 fails.
+		// The value at S1 reads like the error of S3, but they are not the same answer.
+		{"@1,3 peek y", "S1: error: server unreachable\nS3: error: server unreachable"},
 		{"help", help},
 	}
 	for _, row := range rows {
@@ -4418,6 +4419,7 @@ func TestStoppedServer(t *testing.T) {
 	s.expect("@1 timeout", "ok")
 	s.expect("set x 1", "ok")
 	s.expect("tick 5", "ok")
+	s.expect("start 3", "ok")
 	s.end()
 	compare(t, "the exit code", console.ProcessState.ExitCode(), 1)
 }
@@ -4474,6 +4476,13 @@ func TestLongLog(t *testing.T) {
 	if len(lines) != screenHeight || !strings.HasPrefix(lines[screenHeight-1], "1000 ") {
 		t.Errorf("want %d lines, and the last one with entry 1000; got\n%s", screenHeight, picture)
 	}
+}
+
+// TestEndOfFlags has "--" after the flags. The servers must still get theirs.
+func TestEndOfFlags(t *testing.T) {
+	t.Parallel()
+	output, _, _ := runProgram(t, "heal", "-peers", freePeers(t, 1), "-dir", t.TempDir(), "--")
+	compare(t, "heal", output, "ok\n")
 }
 
 // TestService starts a server with the null device as its input. It must run on.

@@ -859,7 +859,7 @@ func (r clientRequest) check() error {
 	if err := checkText(r.Command); err != nil {
 		return err
 	}
-	_, err := parseOperation(r.Command)
+	_, err := parseOperation(r.Command) // The log holds text, so execute will parse it again.
 	return err
 }
 
@@ -966,7 +966,8 @@ func replay(data, header string) (state persistentState, size int, err error) {
 		return state, 0, nil // This includes the empty file.
 	}
 
-	firstLine, rest, _ := strings.Cut(data, "\n") // Without a newline, the next checks fail.
+	// The newline may be missing. Then this line is not the header, and is refused as such.
+	firstLine, rest, _ := strings.Cut(data, "\n")
 	found, err := recordOf(firstLine)
 	if err != nil {
 		return persistentState{}, 0, damageError(1, err)
@@ -1557,7 +1558,7 @@ type lab struct {
 	wires     *wires // the host's network
 	frozen    bool   // the clock stands still
 	narrating bool
-	pending   []pendingReply // Replies to controls wait until the host has advanced.
+	pending   []pendingReply // A reply waits until the effects of its control are saved and sent.
 }
 
 type pendingReply struct {

@@ -39,13 +39,11 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"reflect"
 	"runtime"
 	"slices"
 	"strconv"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"syscall"
 	"time"
 	"unicode"
@@ -92,15 +90,15 @@ type server struct {
 
 	// The figure takes the remaining fields for granted.
 	id         int
-	peers      []int        // the other servers
-	role       role         // follower, candidate or leader
-	leaderID   int          // the leader of currentTerm, or none if it is not known
-	votes      map[int]bool // on candidates, who has voted for this server
-	now        int          // the current tick
-	electionAt int          // the tick at which the election timeout elapses
-	random     *rand.Rand   // draws the length of election timeouts
-	outbox     []message    // messages that have not been sent yet
-	savedUpTo  int          // the log is on the disk up to this index
+	peers      []int      // the other servers
+	role       role       // follower, candidate or leader
+	leaderID   int        // the leader of currentTerm, or none if it is not known
+	votes      serverSet  // on candidates, who has voted for this server
+	now        int        // the current tick
+	electionAt int        // the tick at which the election timeout elapses
+	random     *rand.Rand // draws the length of election timeouts
+	outbox     []message  // messages that have not been sent yet
+	savedUpTo  int        // the log is on the disk up to this index
 
 	// narrate tells a person what happens. You can skip the lines that call it.
 	narrate func(rule, format string, args ...any)
@@ -112,10 +110,12 @@ type progress struct {
 	matchIndex int // the highest index that the follower is known to have; it only rises
 
 	// These are not in the figure. They decide when the follower gets its next message.
-	heartbeatAt int  // the tick at which the next heartbeat is due
-	inFlight    bool // entries were sent, and the leader is waiting for the reply
-	lastSent    int  // the index of the last of these entries
+	heartbeatAt int // the tick at which the next heartbeat is due
+	sentUpTo    int // the index of the last entry that was sent, or 0 after a refusal
 }
+
+// A serverSet has the numbers of some servers.
+type serverSet map[int]bool
 
 type role string
 
@@ -219,7 +219,9 @@ func (s *server) tick() {
 // receive takes a message from another server.
 func (s *server) receive(m message) {
 	if m.Term > s.currentTerm { // [All2]
-		s.enterTerm(m.Term)
+		s.currentTerm = m.Term
+		s.votedFor = none // A new term brings a new vote.
+		s.becomeFollower()
 	}
 	switch {
 	case m.RequestVote != nil:
@@ -235,15 +237,13 @@ func (s *server) receive(m message) {
 	}
 }
 
-// enterTerm makes this server a follower in a later term, in which it has not voted yet.
-func (s *server) enterTerm(term int) {
+// becomeFollower makes this server a follower that does not know its leader yet.
+func (s *server) becomeFollower() {
 	wasLeader := s.role == leader
-	s.currentTerm = term
-	s.votedFor = none
 	s.role = follower
 	s.leaderID = none
 	if wasLeader {
-		s.resetElectionTimeout() // It had no timeout while it was the leader.
+		s.resetElectionTimeout() // A leader has no election timeout, but a follower needs one.
 		s.narrate("All2", "steps down, since a later term has begun")
 	}
 }
@@ -307,7 +307,7 @@ func (s *server) resetElectionTimeout() {
 func (s *server) startElection() {
 	s.role = candidate
 	s.leaderID = none
-	s.votes = map[int]bool{}
+	s.votes = serverSet{}
 
 	s.currentTerm++
 	s.votedFor = s.id
@@ -386,7 +386,7 @@ func (s *server) becomeLeader() {
 			heartbeatAt: s.now, // [Lead1] The next step sends the first heartbeat.
 		}
 	}
-	s.narrate("Cand2", "wins with the votes of %s", serverNames(s.votes))
+	s.narrate("Cand2", "wins with the votes of %v", s.votes)
 }
 
 // ---- 5. Replication (§5.3) ----------------------------------------------------------------------
@@ -407,13 +407,17 @@ func (s *server) becomeLeader() {
 // One such entry is enough: if two logs have the same term at an index, they are equal up to there
 // (the Log Matching Property). The follower's own entry 4 conflicts, and is replaced.
 
-// replicate sends a follower a message if it lacks entries, or if its heartbeat is due. Only one
-// batch of entries is in flight at a time. If that gets lost, the next heartbeat carries it again.
+// replicate sends a follower a message if its heartbeat is due, or if it lacks entries.
 func (s *server) replicate(peer int) {
 	p := s.followers[peer]
-	lacksEntries := s.lastLogIndex() >= p.nextIndex // [Lead3]
-	heartbeatIsDue := s.now >= p.heartbeatAt        // [Lead1]
-	if heartbeatIsDue || (lacksEntries && !p.inFlight) {
+	if s.now >= p.heartbeatAt { // [Lead1]
+		s.sendAppendEntries(peer)
+		return
+	}
+	if p.sentUpTo >= p.nextIndex {
+		return // Entries are on their way. If they get lost, the next heartbeat has them again.
+	}
+	if s.lastLogIndex() >= p.nextIndex { // [Lead3]
 		s.sendAppendEntries(peer)
 	}
 }
@@ -422,7 +426,7 @@ func (s *server) replicate(peer int) {
 func (s *server) sendAppendEntries(peer int) {
 	p := s.followers[peer]
 	prevLogIndex := p.nextIndex - 1
-	entries := firstBatch(s.log[p.nextIndex:]) // as many as fit into one message
+	entries := firstBatch(s.log[p.nextIndex:])
 	s.enqueue(peer, message{AppendEntries: &appendEntries{
 		LeaderID:     s.id,
 		PrevLogIndex: prevLogIndex,
@@ -431,8 +435,25 @@ func (s *server) sendAppendEntries(peer int) {
 		LeaderCommit: s.commitIndex,
 	}})
 	p.heartbeatAt = s.now + heartbeatInterval
-	p.inFlight = len(entries) > 0
-	p.lastSent = prevLogIndex + len(entries)
+	p.sentUpTo = prevLogIndex + len(entries)
+}
+
+// A message has to fit into a datagram, which limits its entries.
+const (
+	maxBatchSize  = 32000 // bytes
+	entryOverhead = 12    // bytes that an entry counts besides its command
+)
+
+// firstBatch returns the first entries, as many as fit into one message.
+func firstBatch(entries []entry) []entry {
+	size := 0
+	for i, e := range entries {
+		size += entryOverhead + len(e.Command)
+		if size > maxBatchSize {
+			return entries[:i]
+		}
+	}
+	return entries
 }
 
 // handleAppendEntries is the receiver's side of AppendEntries.
@@ -444,7 +465,7 @@ func (s *server) handleAppendEntries(m message) appendEntriesReply {
 
 	// The terms are equal now, thanks to [All2]. So the sender is the leader of this term.
 	if s.role == candidate { // [Cand3]
-		s.role = follower
+		s.becomeFollower()
 	}
 	s.leaderID = args.LeaderID
 	s.resetElectionTimeout() // [Fol2] Hearing from the leader puts off an election.
@@ -499,21 +520,20 @@ func (s *server) handleAppendEntriesReply(m message) {
 	}
 	reply := m.AppendEntriesReply
 	p := s.followers[m.From]
-	if reply.Success { // [Lead3] A late reply may confirm less than the leader knows already.
+	if reply.Success { // [Lead3]
+		// A late reply may confirm less than the leader knows already.
 		p.matchIndex = max(p.matchIndex, reply.MatchIndex)
 		p.nextIndex = max(p.nextIndex, reply.MatchIndex+1)
-		if reply.MatchIndex >= p.lastSent {
-			p.inFlight = false // All that was sent has arrived.
-		}
 		return
 	}
 
-	// [Lead3] The leader goes back by one entry, or at once to the end of a shorter log. After a late
-	// or doubled refusal, that is too far back. This is safe, but it takes time to send entries again.
-	// NOTES.md says why nextIndex may even fall below matchIndex.
-	next := min(p.nextIndex-1, reply.LastLogIndex+1)
-	p.nextIndex = max(next, 1)
-	p.inFlight = false // So the next step retries.
+	// The follower has refused, so the leader goes back. After a late or doubled refusal, it goes
+	// too far back. That is safe, since the follower skips the entries that it has.
+	if p.nextIndex > 1 { // [Lead3]
+		p.nextIndex--
+	}
+	p.nextIndex = min(p.nextIndex, reply.LastLogIndex+1) // This is a shortcut for a short log.
+	p.sentUpTo = 0                                       // The next step tries again.
 }
 
 // ---- 6. Commit, save and apply (§5.3, §5.4.2) ---------------------------------------------------
@@ -648,8 +668,6 @@ type clientReply struct {
 	// A server that is not the leader says who is, if it knows.
 	Leader  int    `json:"leader,omitempty"`
 	Address string `json:"address,omitempty"`
-
-	View *view `json:"view,omitempty"` // only for the picture of Part III
 }
 
 // newReply returns the reply to a request.
@@ -673,12 +691,13 @@ func (r clientReply) outcome() (result string, err error) {
 	}
 }
 
-// String returns the request as a log entry holds it, such as "c6dec 5 set x 1".
-func (r clientRequest) String() string {
+// formatRequest returns a request as one text, such as "c6dec 5 set x 1". For the rules of Part I,
+// this whole text is the command.
+func formatRequest(r clientRequest) string {
 	return r.Client + " " + strconv.FormatInt(r.Serial, 10) + " " + r.Command
 }
 
-// parseRequest is the reverse of String.
+// parseRequest is the reverse of formatRequest.
 func parseRequest(text string) (clientRequest, error) {
 	client, rest, hasSerial := strings.Cut(text, " ")
 	serialText, command, hasCommand := strings.Cut(rest, " ")
@@ -926,7 +945,7 @@ func (d *disk) save(state persistentState, savedUpTo int) error {
 		lines.WriteString(lineOf(record))
 	}
 	for index := savedUpTo + 1; index < len(state.log); index++ {
-		record := "entry " + strconv.Itoa(index) + " " + state.log[index].String()
+		record := "entry " + strconv.Itoa(index) + " " + formatEntry(state.log[index])
 		lines.WriteString(lineOf(record))
 	}
 	if lines.Len() == 0 {
@@ -1063,12 +1082,12 @@ func (state *persistentState) replayEntry(text string) error {
 	return nil
 }
 
-// String returns the entry as files and messages have it, such as "3 c6dec 5 set x 1".
-func (e entry) String() string {
+// formatEntry returns an entry as files and messages have it, such as "3 c6dec 5 set x 1".
+func formatEntry(e entry) string {
 	return strconv.Itoa(e.Term) + " " + e.Command
 }
 
-// parseEntry is the reverse of String.
+// parseEntry is the reverse of formatEntry.
 func parseEntry(text string) (entry, error) {
 	termText, command, ok := strings.Cut(text, " ")
 	if !ok {
@@ -1087,6 +1106,9 @@ func parseEntry(text string) (entry, error) {
 func openLog(name, header string) (*logFile, persistentState, error) {
 	state, size, err := recoverLog(name, header)
 	if err != nil {
+		return nil, persistentState{}, err
+	}
+	if err := os.MkdirAll(filepath.Dir(name), 0o755); err != nil {
 		return nil, persistentState{}, err
 	}
 	file, err := os.OpenFile(name, os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o644)
@@ -1147,7 +1169,8 @@ type logFile struct {
 }
 
 // prepare gives a new file its header, and syncs the file and its name. An old file is synced, too,
-// since the last process may have died between a write and its sync.
+// since the last process may have died between a write and its sync. (The name of a new directory is
+// not synced. On some file systems, a power failure right after the first start may lose it.)
 func (f *logFile) prepare(header string) error {
 	if f.size == 0 {
 		if _, err := io.WriteString(f, lineOf(header)); err != nil {
@@ -1182,25 +1205,6 @@ func (f *logFile) Write(data []byte) (int, error) {
 
 func (f *logFile) Close() error {
 	return f.file.Close()
-}
-
-// makeDir creates a directory and its parents, and syncs each new name.
-func makeDir(dir string) error {
-	parent := filepath.Dir(dir)
-	err := os.Mkdir(dir, 0o755)
-	if errors.Is(err, os.ErrNotExist) && parent != dir {
-		if err := makeDir(parent); err != nil {
-			return err
-		}
-		err = os.Mkdir(dir, 0o755)
-	}
-	if errors.Is(err, os.ErrExist) {
-		return nil
-	}
-	if err != nil {
-		return err
-	}
-	return syncDir(parent)
 }
 
 // syncDir puts the names in a directory on the disk, on systems that can do so.
@@ -1303,7 +1307,7 @@ func (h *host) receiveRequest(from netip.AddrPort, request clientRequest) {
 		return
 	}
 	s := h.server
-	if err := s.submit(request.String()); err != nil {
+	if err := s.submit(formatRequest(request)); err != nil {
 		reply := newReply(request, "", err)
 		if s.leaderID != none {
 			reply.Leader = s.leaderID
@@ -1419,6 +1423,8 @@ func startClock(interval time.Duration) <-chan struct{} {
 	return ticks
 }
 
+// JSON may double the bytes of a command, so maxBatchSize is less than half of maxDatagram. And
+// maxCommand is smaller still, so that a batch has room for any one entry.
 const (
 	maxDatagram  = 65507   // bytes; this is the limit of UDP over IPv4
 	socketBuffer = 1 << 20 // bytes; the default is too small for many clients
@@ -1453,7 +1459,7 @@ func setBuffers(conn *net.UDPConn) error {
 
 func (s *socket) send(to netip.AddrPort, d datagram) {
 	if _, err := s.conn.WriteToUDPAddrPort(encode(d), to); err != nil {
-		s.warnings.printf("a datagram was not sent: %v", err)
+		s.warnings.printf("a datagram was not sent (%v); can the servers of -peers reach each other?", err)
 	}
 }
 
@@ -1506,7 +1512,7 @@ func encode(d datagram) []byte {
 
 // MarshalText makes an entry one string in JSON. That is shorter than an object, and faster.
 func (e entry) MarshalText() ([]byte, error) {
-	return []byte(e.String()), nil
+	return []byte(formatEntry(e)), nil
 }
 
 func (e *entry) UnmarshalText(text []byte) error {
@@ -1516,25 +1522,6 @@ func (e *entry) UnmarshalText(text []byte) error {
 	}
 	*e = parsed
 	return nil
-}
-
-// firstBatch returns the first entries, as many as fit into a datagram. It takes at least one, which
-// fits since a command has at most maxCommand bytes.
-func firstBatch(entries []entry) []entry {
-	const (
-		messageOverhead = 500 // bytes around all entries, at most
-		entryOverhead   = 25  // bytes around one command, at most
-	)
-	size := messageOverhead
-	for i, e := range entries {
-		// Of the characters that checkText lets through, encode escapes only these two.
-		escapes := strings.Count(e.Command, `"`) + strings.Count(e.Command, `\`)
-		size += entryOverhead + len(e.Command) + escapes
-		if size > maxDatagram {
-			return entries[:max(i, 1)]
-		}
-	}
-	return entries
 }
 
 // ======== PART III: THE LABORATORY ===============================================================
@@ -1576,9 +1563,9 @@ func (l *lab) receive(from netip.AddrPort, d datagram) error {
 	if l.wires.isCut(d) {
 		return nil
 	}
-	if d.ClientRequest != nil && isControl(d.ClientRequest.Command) {
-		reply := l.handleControl(from, *d.ClientRequest)
-		l.pending = append(l.pending, pendingReply{to: from, reply: reply})
+	if request := d.ClientRequest; request != nil && isControl(request.Command) {
+		result, err := l.runControl(from, request.Command)
+		l.pending = append(l.pending, pendingReply{to: from, reply: newReply(*request, result, err)})
 		return nil
 	}
 	return l.host.receive(from, d)
@@ -1597,13 +1584,13 @@ func (l *lab) advance() error {
 
 // wires is a network on which a person can cut the wires to other servers, and watch the messages.
 type wires struct {
-	network   network      // the real one
-	cutOff    map[int]bool // messages from and to these servers get lost; this server may be one
+	network   network   // the real one
+	cutOff    serverSet // messages from and to these servers get lost; this server may be one
 	narrating bool
 }
 
 func newWires(n network) *wires {
-	return &wires{network: n, cutOff: map[int]bool{}}
+	return &wires{network: n, cutOff: serverSet{}}
 }
 
 func (w *wires) send(to netip.AddrPort, d datagram) {
@@ -1644,7 +1631,7 @@ func parseWatchLevel(text string) (watchLevel, error) {
 	}
 }
 
-func (l *lab) watch(level watchLevel) {
+func (l *lab) setWatchLevel(level watchLevel) {
 	l.narrating = level >= watchEvents
 	l.wires.narrating = level >= watchMessages
 }
@@ -1660,8 +1647,8 @@ func eventLine(s *server, rule, event string) string {
 	return clip(line, screenWidth)
 }
 
-// serverNames returns a set of servers as in "S1 S2".
-func serverNames(servers map[int]bool) string {
+// String returns the set as narration and pictures show it, such as "S1 S2".
+func (servers serverSet) String() string {
 	var names []string
 	for _, id := range slices.Sorted(maps.Keys(servers)) {
 		names = append(names, serverName(id))
@@ -1673,50 +1660,47 @@ func serverName(id int) string {
 	return fmt.Sprintf("S%d", id)
 }
 
-// controlArguments lists the controls, each with its number of arguments.
-//
-// A control has the form of a client's request, so that consoles and programs need only one
-// protocol. But it stays out of the log, so one that arrives twice is carried out twice.
-var controlArguments = map[string]int{
-	"look":    0,
-	"peek":    1,
-	"timeout": 0,
-	"freeze":  0,
-	"thaw":    0,
-	"tick":    0,
-	"cut":     1,
-	"heal":    0,
-	"watch":   1,
+// A control is a command for one server, and not for the store. It travels as a client's request, so
+// that there is only one protocol. But it stays out of the log, so a repeat is carried out again.
+type control struct {
+	run         func(l *lab, argument string) (result string, err error)
+	hasArgument bool
+	onlyReads   bool // Other machines may give it, too.
+}
+
+// controls has all controls, by their first word. The text help in chapter 11 explains them.
+var controls = map[string]control{
+	"look":    {run: controlLook, onlyReads: true},
+	"peek":    {run: controlPeek, onlyReads: true, hasArgument: true},
+	"timeout": {run: controlTimeout},
+	"freeze":  {run: controlFreeze},
+	"thaw":    {run: controlThaw},
+	"tick":    {run: controlTick},
+	"cut":     {run: controlCut, hasArgument: true},
+	"heal":    {run: controlHeal},
+	"watch":   {run: controlWatch, hasArgument: true},
 }
 
 func isControl(command string) bool {
 	verb, _ := firstWord(command)
-	_, ok := controlArguments[verb]
+	_, ok := controls[verb]
 	return ok
 }
 
-// handleControl carries out a control. Controls that change the server must come from its machine.
-func (l *lab) handleControl(from netip.AddrPort, request clientRequest) clientReply {
-	verb, argument := firstWord(request.Command)
-	if len(strings.Fields(argument)) != controlArguments[verb] {
-		return newReply(request, "", fmt.Errorf("wrong number of arguments for %s; see help", verb))
+// runControl carries out a command for which isControl is true.
+func (l *lab) runControl(from netip.AddrPort, command string) (string, error) {
+	verb, argument := firstWord(command)
+	c := controls[verb]
+	if !c.onlyReads && !l.isLocal(from) {
+		return "", errors.New("a server obeys only its own machine")
 	}
-	switch verb {
-	case "look":
-		reply := newReply(request, "ok", nil)
-		reply.View = l.view()
-		return reply
-	case "peek":
-		return newReply(request, l.host.store.get(argument), nil)
+	if c.hasArgument && len(strings.Fields(argument)) != 1 {
+		return "", fmt.Errorf("%s needs one argument; see help", verb)
 	}
-
-	if !l.isLocal(from) {
-		return newReply(request, "", errors.New("a server obeys only its own machine"))
+	if !c.hasArgument && argument != "" {
+		return "", fmt.Errorf("%s takes no argument", verb)
 	}
-	if err := l.runControl(verb, argument); err != nil {
-		return newReply(request, "", err)
-	}
-	return newReply(request, "ok", nil)
+	return c.run(l, argument)
 }
 
 func (l *lab) isLocal(from netip.AddrPort) bool {
@@ -1724,51 +1708,73 @@ func (l *lab) isLocal(from netip.AddrPort) bool {
 	return from.Addr().IsLoopback() || from.Addr() == own.Addr()
 }
 
-func (l *lab) runControl(verb, argument string) error {
-	switch verb {
-	case "timeout":
-		if l.host.server.role == leader {
-			return errors.New("a leader has no election timeout")
-		}
-		l.host.server.startElection()
-	case "freeze":
-		l.frozen = true
-	case "thaw":
-		l.frozen = false
-	case "tick":
-		l.host.tick()
-	case "cut":
-		ids, err := parseServers(argument, l.host.addresses)
-		if err != nil {
-			return err
-		}
-		for _, id := range ids {
-			l.wires.cutOff[id] = true
-		}
-	case "heal":
-		clear(l.wires.cutOff)
-	case "watch":
-		level, err := parseWatchLevel(argument)
-		if err != nil {
-			return err
-		}
-		l.watch(level)
-	default:
-		return fmt.Errorf("%s is not implemented", verb)
+func controlLook(l *lab, _ string) (string, error) {
+	data, err := json.Marshal(l.view())
+	if err != nil {
+		return "", err
 	}
-	return nil
+	return string(data), nil
 }
 
-// parseServers reads a list such as "2,3" or "S2,S3".
+func controlPeek(l *lab, key string) (string, error) {
+	return l.host.store.get(key), nil
+}
+
+func controlTimeout(l *lab, _ string) (string, error) {
+	if l.host.server.role == leader {
+		return "", errors.New("a leader has no election timeout")
+	}
+	l.host.server.startElection()
+	return "ok", nil
+}
+
+func controlFreeze(l *lab, _ string) (string, error) {
+	l.frozen = true
+	return "ok", nil
+}
+
+func controlThaw(l *lab, _ string) (string, error) {
+	l.frozen = false
+	return "ok", nil
+}
+
+func controlTick(l *lab, _ string) (string, error) {
+	l.host.tick()
+	return "ok", nil
+}
+
+func controlCut(l *lab, list string) (string, error) {
+	ids, err := parseServers(list, l.host.addresses)
+	if err != nil {
+		return "", err
+	}
+	for _, id := range ids {
+		l.wires.cutOff[id] = true
+	}
+	return "ok", nil
+}
+
+func controlHeal(l *lab, _ string) (string, error) {
+	clear(l.wires.cutOff)
+	return "ok", nil
+}
+
+func controlWatch(l *lab, text string) (string, error) {
+	level, err := parseWatchLevel(text)
+	if err != nil {
+		return "", err
+	}
+	l.setWatchLevel(level)
+	return "ok", nil
+}
+
+// parseServers reads a list such as "2,3".
 func parseServers(list string, addresses map[int]netip.AddrPort) ([]int, error) {
 	var ids []int
 	for _, word := range strings.Split(list, ",") {
-		id, err := strconv.Atoi(strings.TrimPrefix(word, "S"))
+		id, err := parseServer(word, addresses)
 		if err != nil {
-			return nil, fmt.Errorf("%.40q is not the number of a server; type 2, or 2,3", word)
-		}
-		if _, ok := addresses[id]; !ok {
-			return nil, fmt.Errorf("there is no server %d", id)
+			return nil, err
 		}
 		if slices.Contains(ids, id) {
 			return nil, fmt.Errorf("server %d is listed twice", id)
@@ -1778,7 +1784,19 @@ func parseServers(list string, addresses map[int]netip.AddrPort) ([]int, error) 
 	return ids, nil
 }
 
-// A view is what a server shows of itself.
+// parseServer reads a word such as "2" or "S2".
+func parseServer(word string, addresses map[int]netip.AddrPort) (int, error) {
+	id, err := strconv.Atoi(strings.TrimPrefix(word, "S"))
+	if err != nil {
+		return none, fmt.Errorf("%.40q is not the number of one server, such as 2", word)
+	}
+	if _, ok := addresses[id]; !ok {
+		return none, fmt.Errorf("there is no server %d", id)
+	}
+	return id, nil
+}
+
+// A view is what a server shows of itself. In JSON, it is the result of look.
 type view struct {
 	Role         role           `json:"role"`
 	CurrentTerm  int            `json:"currentTerm"`
@@ -1788,14 +1806,14 @@ type view struct {
 	NextIndex    map[int]int    `json:"nextIndex"`  // on leaders, for each follower
 	MatchIndex   map[int]int    `json:"matchIndex"` // on leaders, for each follower
 	Frozen       bool           `json:"frozen"`
-	CutOff       map[int]bool   `json:"cutOff"`
+	CutOff       serverSet      `json:"cutOff"`
 	LastLogIndex int            `json:"lastLogIndex"`
 	Log          map[int]string `json:"log"` // the last entries, by index
 }
 
-func (l *lab) view() *view {
+func (l *lab) view() view {
 	s := l.host.server
-	v := &view{
+	v := view{
 		Role:         s.role,
 		CurrentTerm:  s.currentTerm,
 		VotedFor:     s.votedFor,
@@ -1804,7 +1822,7 @@ func (l *lab) view() *view {
 		NextIndex:    map[int]int{},
 		MatchIndex:   map[int]int{},
 		Frozen:       l.frozen,
-		CutOff:       maps.Clone(l.wires.cutOff),
+		CutOff:       l.wires.cutOff,
 		LastLogIndex: s.lastLogIndex(),
 		Log:          map[int]string{},
 	}
@@ -1826,7 +1844,7 @@ func (l *lab) view() *view {
 func describe(e entry) string {
 	request, err := parseRequest(e.Command)
 	if err != nil {
-		return e.String() // It is no request, so it is shown as it is.
+		return formatEntry(e) // It is no request, so it is shown as it is.
 	}
 	return fmt.Sprintf("%d %s", e.Term, request.Command)
 }
@@ -1889,16 +1907,16 @@ func (c *client) askLeader(command string) (string, error) {
 	wasSilent := false
 	deadline := time.Now().Add(c.patience)
 	for time.Now().Before(deadline) {
-		a := c.ask(c.ids[c.firstToAsk], request, answerTimeout)
+		result, err := c.ask(c.ids[c.firstToAsk], request, answerTimeout)
 		switch {
-		case errors.Is(a.err, errNoAnswer):
+		case errors.Is(err, errNoAnswer):
 			wasSilent = true
-		case errors.Is(a.err, errNotLeader):
+		case errors.Is(err, errNotLeader):
 			wasRefused = true
-		case errors.Is(a.err, errUnreachable):
-			unreachable = a.err
+		case errors.Is(err, errUnreachable):
+			unreachable = err
 		default:
-			return a.result, a.err
+			return result, err
 		}
 		c.firstToAsk = (c.firstToAsk + 1) % len(c.ids)
 		time.Sleep(retryPause)
@@ -1913,22 +1931,20 @@ func (c *client) askLeader(command string) (string, error) {
 	}
 }
 
+// ask sends a request to one server, once.
+func (c *client) ask(id int, request clientRequest, timeout time.Duration) (string, error) {
+	reply, err := c.links[id].roundTrip(request, timeout)
+	if err != nil {
+		return "", err
+	}
+	return reply.outcome()
+}
+
 // An answer is the outcome of a command at one server.
 type answer struct {
 	id     int
 	result string
-	view   *view // only for look
 	err    error
-}
-
-// ask sends a request to one server, once.
-func (c *client) ask(id int, request clientRequest, timeout time.Duration) answer {
-	reply, err := c.links[id].roundTrip(request, timeout)
-	if err != nil {
-		return answer{id: id, err: err}
-	}
-	result, err := reply.outcome()
-	return answer{id: id, result: result, view: reply.View, err: err}
 }
 
 // askEach asks these servers at the same time, and returns their answers in the same order.
@@ -1940,7 +1956,8 @@ func (c *client) askEach(ids []int, command string, timeout time.Duration) []ans
 		wg.Add(1)
 		go func() {
 			defer wg.Done()
-			answers[i] = c.ask(id, request, timeout)
+			result, err := c.ask(id, request, timeout)
+			answers[i] = answer{id: id, result: result, err: err}
 		}()
 	}
 	wg.Wait()
@@ -1948,32 +1965,48 @@ func (c *client) askEach(ids []int, command string, timeout time.Duration) []ans
 }
 
 // views returns the views of those servers that answer.
-func (c *client) views(ids []int) map[int]view {
+func (c *client) views(ids []int) (map[int]view, error) {
 	views := map[int]view{}
 	for _, a := range c.askEach(ids, "look", lookTimeout) {
-		if a.view != nil {
-			views[a.id] = *a.view
+		if errors.Is(a.err, errUnreachable) || errors.Is(a.err, errNoAnswer) {
+			continue
 		}
+		if a.err != nil {
+			return nil, fmt.Errorf("server %d refuses look: %w", a.id, a.err)
+		}
+		var v view
+		if err := json.Unmarshal([]byte(a.result), &v); err != nil {
+			return nil, fmt.Errorf("server %d sends no view: %w", a.id, err)
+		}
+		views[a.id] = v
 	}
-	return views
+	return views, nil
 }
 
-// settle waits until the servers seem to have nothing more to say to each other. Not every message
-// changes a view, so it wants several equal ones in a row. Under load, it gives up after a while.
+// settle waits until the servers seem to have nothing more to say to each other. So in a script, a
+// command such as cut does not overtake the messages of the command before it. Not every message
+// changes a view, so settle wants several equal ones in a row. Under load, it gives up.
 func (c *client) settle() {
 	const equalViews = 3
 	deadline := time.Now().Add(settleLimit)
-	previous := c.views(c.ids)
+	previous := c.askEach(c.ids, "look", lookTimeout)
 	unchanged := 0
 	for unchanged < equalViews && time.Now().Before(deadline) {
-		current := c.views(c.ids)
-		if reflect.DeepEqual(current, previous) {
+		current := c.askEach(c.ids, "look", lookTimeout)
+		if slices.EqualFunc(current, previous, isSameOutcome) {
 			unchanged++
 		} else {
 			unchanged = 0
 		}
 		previous = current
 	}
+}
+
+func isSameOutcome(a, b answer) bool {
+	if a.err != nil && b.err != nil {
+		return a.err.Error() == b.err.Error()
+	}
+	return a.err == nil && b.err == nil && a.result == b.result
 }
 
 // A link is a client's way to one server.
@@ -2151,7 +2184,7 @@ func labRows(views map[int]view) []row {
 			clock.cells[id] = "frozen"
 		}
 		if len(v.CutOff) > 0 {
-			cut.cells[id] = serverNames(v.CutOff)
+			cut.cells[id] = v.CutOff.String()
 		}
 	}
 	return []row{clock, cut}
@@ -2192,19 +2225,24 @@ func clip(text string, width int) string {
 }
 
 // live draws the picture again and again, in the same place, until a person ends the program.
-func live(c *client) {
+func live(c *client) error {
 	const (
 		cursorHome = "\x1b[H"
 		clearLine  = "\x1b[K"
 		clearBelow = "\x1b[J"
 	)
-	for range time.Tick(200 * time.Millisecond) {
-		picture := draw(c.ids, c.views(c.ids))
+	ticks := time.Tick(200 * time.Millisecond)
+	for {
+		views, err := c.views(c.ids)
+		if err != nil {
+			return err
+		}
 		fmt.Print(cursorHome)
-		for _, line := range strings.Split(picture, "\n") {
+		for _, line := range strings.Split(draw(c.ids, views), "\n") {
 			fmt.Println(line + clearLine)
 		}
 		fmt.Print(clearBelow)
+		<-ticks
 	}
 }
 
@@ -2224,10 +2262,14 @@ cut 2,3          cut all wires of servers 2 and 3
 @1,2 cut 3       cut only the wires from servers 1 and 2 to server 3
 heal             repair all wires
 watch LEVEL      narrate nothing (0), events (1), or messages, too (2)
-kill 2,3         kill the processes of servers 2 and 3, as kill -9 does
-start 2,3        start them again, with the flags of this terminal
+kill 2           kill the process of server 2, as kill -9 does
+start 2          start it again, with the flags of this terminal
 quit, exit       leave, and end the servers of this terminal
 @2 COMMAND       give a command to server 2 alone`
+
+// errReported means that something has failed, and that the person has been told why. All that is
+// left to do is the exit code.
+var errReported = errors.New("the reason is above")
 
 // A console prints one outcome for each line. That goes to the standard output even if it is an
 // error, so that a script finds the outcomes in order.
@@ -2236,72 +2278,62 @@ type console struct {
 	addresses map[int]netip.AddrPort
 	id        int      // the one server that this terminal is for, or none
 	cluster   *cluster // the processes that this terminal has started (chapter 12), or nil
-
-	failed atomic.Bool // records that a command or a server has failed, for the exit code
+	failed    bool     // a command has failed
 }
 
 // readLines carries out commands until the input ends or a person quits.
 func (c *console) readLines(input *os.File) error {
+	info, err := input.Stat()
+	if err != nil {
+		return err
+	}
+	isTerminal := info.Mode()&os.ModeCharDevice != 0
+
 	reader := bufio.NewReader(input)
 	for {
 		line, err := reader.ReadString('\n')
 		if err == io.EOF && line == "" {
-			return nil
+			return c.status()
 		}
 		if err != nil && err != io.EOF {
 			return err
 		}
-		if err := checkTyping(line, input); err != nil {
-			c.printError(err)
+		if err := checkTyping(line, isTerminal); err != nil {
+			c.print(oneAnswer("", err))
 			continue
 		}
 		line = strings.TrimSpace(line)
 		if line == "quit" || line == "exit" {
-			return nil
+			return c.status()
 		}
-		if line == "" || strings.HasPrefix(line, "#") {
-			continue
-		}
-		if err := c.execute(line); err != nil {
-			c.printError(err)
+		if line != "" && !strings.HasPrefix(line, "#") {
+			c.print(c.execute(line))
 		}
 	}
 }
 
-// checkTyping returns an error if a terminal has passed on something else than a person meant.
-func checkTyping(line string, input *os.File) error {
+// checkTyping returns an error if a terminal has passed on something other than a person meant.
+func checkTyping(line string, isTerminal bool) error {
 	if strings.Contains(line, "\x1b") {
 		return errors.New("arrow keys do not work here; for line editing, use rlwrap go run .")
 	}
 	// Linux silently drops the rest of a longer line, and half a value must not be stored.
 	const terminalLimit = 4096
-	if len(line) != terminalLimit {
-		return nil
-	}
-	info, err := input.Stat()
-	if err != nil {
-		return err
-	}
-	if info.Mode()&os.ModeCharDevice != 0 {
+	if isTerminal && len(line) == terminalLimit {
 		return errors.New("the terminal has cut this line; use a pipe for it")
 	}
 	return nil
 }
 
-func (c *console) printError(err error) {
-	fmt.Println("error:", err)
-	c.failed.Store(true)
-}
-
-// printAnswers prints one line for each server, or a single line if they all say the same.
-func (c *console) printAnswers(answers []answer) {
+// print prints a line for each answer, or a single line if they are all the same.
+func (c *console) print(answers []answer) {
+	if hasError(answers) {
+		c.failed = true
+	}
 	allSame := true
 	for _, a := range answers {
 		if !isSameOutcome(a, answers[0]) {
 			allSame = false
-		}
-		if a.err != nil {
-			c.failed.Store(true)
 		}
 	}
 	if allSame {
@@ -2313,13 +2345,6 @@ func (c *console) printAnswers(answers []answer) {
 	}
 }
 
-func isSameOutcome(a, b answer) bool {
-	if a.err != nil && b.err != nil {
-		return a.err.Error() == b.err.Error()
-	}
-	return a.err == nil && b.err == nil && a.result == b.result
-}
-
 // String returns the answer as a person sees it.
 func (a answer) String() string {
 	if a.err != nil {
@@ -2328,41 +2353,46 @@ func (a answer) String() string {
 	return a.result
 }
 
-// execute carries out a line. It either prints the outcome or returns an error.
-func (c *console) execute(line string) error {
+// status returns errReported if any command has failed.
+func (c *console) status() error {
+	if c.failed {
+		return errReported
+	}
+	return nil
+}
+
+// execute carries out a line. It returns one answer, or one for each server that it has asked.
+func (c *console) execute(line string) []answer {
 	targets, command, err := c.splitTargets(line)
 	if err != nil {
-		return err
+		return oneAnswer("", err)
 	}
 	if err := checkText(command); err != nil {
-		return err
+		return oneAnswer("", err)
 	}
+
 	verb, argument := firstWord(command)
 	switch verb {
 	case "help":
-		fmt.Println(help)
-		return nil
+		return oneAnswer(help, nil)
 	case "look":
-		return c.look(targets, argument)
+		return oneAnswer(c.look(targets, argument))
+	case "kill":
+		return oneAnswer(c.kill(targets, argument))
+	case "start":
+		return oneAnswer(c.start(targets, argument))
 	case "tick":
 		return c.tick(targets, argument)
-	case "kill":
-		return c.manage(targets, argument, (*cluster).kill)
-	case "start":
-		return c.manage(targets, argument, (*cluster).start)
 	}
 
 	if len(targets) > 0 || isControl(command) {
-		answers := c.askSettled(c.targetsOrDefault(targets), command)
-		c.printAnswers(answers)
-		return nil
+		return c.askServers(targets, command)
 	}
-	result, err := c.client.askLeader(command)
-	if err != nil {
-		return err
-	}
-	fmt.Println(result)
-	return nil
+	return oneAnswer(c.client.askLeader(command))
+}
+
+func oneAnswer(result string, err error) []answer {
+	return []answer{{result: result, err: err}}
 }
 
 // splitTargets takes a line such as "@2,3 freeze" apart. A line without @ has no targets.
@@ -2379,12 +2409,19 @@ func (c *console) splitTargets(line string) (targets []int, command string, err 
 	return targets, command, nil
 }
 
-// targetsOrDefault returns the targets, if there are any. The default is the servers that run in
-// this terminal, or all servers if none does.
-func (c *console) targetsOrDefault(targets []int) []int {
-	if len(targets) > 0 {
-		return targets
+// askServers gives a command to the targets. Without targets, it is for this terminal's servers.
+func (c *console) askServers(targets []int, command string) []answer {
+	if len(targets) == 0 {
+		targets = c.ownServers()
 	}
+	c.client.settle()
+	answers := c.client.askEach(targets, command, answerTimeout)
+	c.client.settle()
+	return answers
+}
+
+// ownServers returns the servers that run in this terminal, or all servers if none does.
+func (c *console) ownServers() []int {
 	if c.id != none {
 		return []int{c.id}
 	}
@@ -2396,79 +2433,83 @@ func (c *console) targetsOrDefault(targets []int) []int {
 	return c.client.ids
 }
 
-// askSettled asks these servers, and lets all servers settle before and after. So in a script, a
-// command such as cut does not overtake the messages of the command before it.
-func (c *console) askSettled(ids []int, command string) []answer {
-	c.client.settle()
-	answers := c.client.askEach(ids, command, answerTimeout)
-	c.client.settle()
-	return answers
-}
-
 // look draws the targets, or else all servers.
-func (c *console) look(targets []int, argument string) error {
+func (c *console) look(targets []int, argument string) (string, error) {
 	if argument != "" {
-		return errors.New("look takes no argument")
+		return "", errors.New("look takes no argument")
 	}
 	if len(targets) == 0 {
 		targets = c.client.ids
 	}
 	c.client.settle()
-	views := c.client.views(targets)
-	if len(views) == 0 {
-		return errors.New("no answer; are the servers running, with this -n?")
+	views, err := c.client.views(targets)
+	if err != nil {
+		return "", err
 	}
-	fmt.Println(draw(targets, views))
-	return nil
+	if len(views) == 0 {
+		return "", errors.New("no answer; are the servers running, with this -n?")
+	}
+	return draw(targets, views), nil
 }
 
 // tick lets ticks pass one by one, so that the messages of one tick arrive before the next.
-func (c *console) tick(targets []int, argument string) error {
+func (c *console) tick(targets []int, argument string) []answer {
 	const maxTicks = 1000
 	count := 1
 	if argument != "" {
 		number, err := strconv.Atoi(argument)
 		if err != nil || number < 1 || number > maxTicks {
-			return fmt.Errorf("tick needs a number from 1 to %d, or no argument", maxTicks)
+			return oneAnswer("", fmt.Errorf("tick needs a number from 1 to %d, or no argument", maxTicks))
 		}
 		count = number
 	}
-	ids := c.targetsOrDefault(targets)
-	answers := make([]answer, len(ids))
+	var answers []answer
 	for range count {
-		for i, a := range c.askSettled(ids, "tick") {
-			if answers[i].err == nil { // A server's first error stays its answer.
-				answers[i] = a
-			}
+		latest := c.askServers(targets, "tick")
+		if !hasError(answers) { // A later success must not hide an error.
+			answers = latest
 		}
 	}
-	c.printAnswers(answers)
-	return nil
+	return answers
 }
 
-// manage kills or starts the servers in a list.
-func (c *console) manage(targets []int, list string, action func(*cluster, int) error) error {
-	if c.cluster == nil {
-		return errors.New("this terminal has not started the cluster; use kill -9 and go run . -id N")
-	}
-	if len(targets) > 0 || list == "" {
-		return errors.New("name the servers after the command, as in kill 2")
-	}
-	ids, err := parseServers(list, c.addresses)
+func hasError(answers []answer) bool {
+	return slices.ContainsFunc(answers, func(a answer) bool { return a.err != nil })
+}
+
+func (c *console) kill(targets []int, argument string) (string, error) {
+	id, err := c.parseProcess(targets, argument)
 	if err != nil {
-		return err
+		return "", err
 	}
 	c.client.settle()
-	var answers []answer
-	for _, id := range ids {
-		if err := action(c.cluster, id); err != nil {
-			answers = append(answers, answer{id: id, err: err})
-		} else {
-			answers = append(answers, answer{id: id, result: "ok"})
-		}
+	if err := c.cluster.kill(id); err != nil {
+		return "", err
 	}
-	c.printAnswers(answers)
-	return nil
+	return "ok", nil
+}
+
+func (c *console) start(targets []int, argument string) (string, error) {
+	id, err := c.parseProcess(targets, argument)
+	if err != nil {
+		return "", err
+	}
+	c.client.settle()
+	if err := c.cluster.start(id); err != nil {
+		return "", err
+	}
+	return "ok", nil
+}
+
+// parseProcess returns the server that a person wants to kill or start.
+func (c *console) parseProcess(targets []int, argument string) (int, error) {
+	if c.cluster == nil {
+		return none, errors.New("this terminal has not started the cluster; use kill -9 and go run . -id N")
+	}
+	if len(targets) > 0 || argument == "" {
+		return none, errors.New("name the server after the command, as in kill 2")
+	}
+	return parseServer(argument, c.addresses)
 }
 
 // ---- 12. Main -----------------------------------------------------------------------------------
@@ -2484,30 +2525,23 @@ func main() {
 		os.Exit(2)
 	}
 
-	c := &console{client: newClient(o.addresses, o.tickLength), addresses: o.addresses, id: o.id}
-	err = run(o, c)
-	var exit *exec.ExitError
-	if errors.As(err, &exit) && exit.Exited() {
-		os.Exit(1) // A server of the cluster did not start, and has said why.
+	err = run(o)
+	if errors.Is(err, errReported) {
+		os.Exit(1)
 	}
 	if err != nil {
 		log.Fatalln("error:", err)
 	}
-	if c.failed.Load() {
-		os.Exit(1)
-	}
 }
 
-func run(o options, c *console) error {
+func run(o options) error {
+	c := &console{client: newClient(o.addresses, o.tickLength), addresses: o.addresses, id: o.id}
 	switch {
 	case o.live:
-		live(c.client)
-		return nil
+		return live(c.client)
 	case o.command != "":
-		if err := c.execute(o.command); err != nil {
-			c.printError(err)
-		}
-		return nil
+		c.print(c.execute(o.command))
+		return c.status()
 	case o.id != none:
 		return runServer(o, c)
 	default:
@@ -2532,7 +2566,7 @@ func runServer(o options, c *console) error {
 		return err
 	}
 	l := &lab{host: h, wires: w, frozen: o.freeze}
-	l.watch(o.watch)
+	l.setWatchLevel(o.watch)
 	h.server.narrate = l.narrate
 
 	log.Printf("S%d is process %d at %v; entries in %s: %d",
@@ -2564,9 +2598,6 @@ func openHost(o options, n network) (*host, error) {
 			peers = append(peers, id)
 		}
 	}
-	if err := makeDir(filepath.Clean(o.dir)); err != nil {
-		return nil, err
-	}
 	name := filepath.Join(o.dir, fmt.Sprintf("server-%d.log", o.id))
 	header := fmt.Sprintf("raft.go 3 server %d of %s", o.id, strings.Join(members, ","))
 	file, saved, err := openLog(name, header)
@@ -2597,7 +2628,7 @@ func isNullDevice(file *os.File) bool {
 
 // runCluster starts all servers, and runs the console.
 func runCluster(o options, c *console) error {
-	c.cluster = &cluster{flags: o.args, processes: map[int]*process{}}
+	c.cluster = &cluster{flags: o.args}
 	defer c.cluster.killAll()
 	for _, id := range c.client.ids {
 		if err := c.cluster.start(id); err != nil {
@@ -2608,28 +2639,25 @@ func runCluster(o options, c *console) error {
 	if err := c.readLines(os.Stdin); err != nil {
 		return err
 	}
-	if c.cluster.failed.Load() {
-		c.failed.Store(true)
-	}
-	return nil
+	return c.cluster.status()
 }
 
 // A cluster runs each server as a process of its own, so that a crash is a real crash.
 type cluster struct {
-	flags     []string // for all servers
-	processes map[int]*process
-	failed    atomic.Bool // records that a server has stopped with an error
+	flags     []string   // for all servers
+	processes []*process // all that were ever started
 }
 
 type process struct {
+	id     int
 	cmd    *exec.Cmd
-	killed atomic.Bool   // by this console
+	killed bool          // by this console
 	ended  chan struct{} // closed when the process has ended
 }
 
 // start starts a server, and returns when it is ready.
 func (c *cluster) start(id int) error {
-	if slices.Contains(c.running(), id) {
+	if c.find(id) != nil {
 		return fmt.Errorf("server %d is running already", id)
 	}
 	program, err := os.Executable()
@@ -2652,31 +2680,25 @@ func (c *cluster) start(id int) error {
 		return err
 	}
 	if _, err := bufio.NewReader(output).ReadString('\n'); err != nil {
-		// The process has ended before it was ready. Its exit status says more than this error.
-		if waitErr := cmd.Wait(); waitErr != nil {
-			err = waitErr
-		}
-		return fmt.Errorf("server %d did not start: %w", id, err)
+		return notReadyError(id, cmd)
 	}
 
-	p := &process{cmd: cmd, ended: make(chan struct{})}
-	c.processes[id] = p
-	go c.wait(id, p)
+	p := &process{id: id, cmd: cmd, ended: make(chan struct{})}
+	c.processes = append(c.processes, p)
+	go func() {
+		cmd.Wait() // How the process has ended is in cmd.ProcessState.
+		close(p.ended)
+	}()
 	return nil
 }
 
-// wait waits for the end of a server's process.
-func (c *cluster) wait(id int, p *process) {
-	defer close(p.ended)
-	err := p.cmd.Wait()
-	if err == nil || p.killed.Load() {
-		return
+// notReadyError explains a process that has ended before it was ready.
+func notReadyError(id int, cmd *exec.Cmd) error {
+	err := cmd.Wait()
+	if cmd.ProcessState.ExitCode() > 0 {
+		return fmt.Errorf("server %d did not start; %w", id, errReported)
 	}
-	if p.cmd.ProcessState.ExitCode() > 0 {
-		c.failed.Store(true) // The server has said why.
-		return
-	}
-	log.Printf("S%d has ended: %v", id, err) // A signal from outside is an experiment, not a failure.
+	return fmt.Errorf("server %d did not start: %w", id, err)
 }
 
 func (p *process) hasEnded() bool {
@@ -2688,25 +2710,45 @@ func (p *process) hasEnded() bool {
 	}
 }
 
-// running returns the servers whose processes have not ended, in ascending order.
+// find returns the process of a server, or nil if it is not running.
+func (c *cluster) find(id int) *process {
+	for _, p := range c.processes {
+		if p.id == id && !p.hasEnded() {
+			return p
+		}
+	}
+	return nil
+}
+
+// running returns the servers that are running, in ascending order.
 func (c *cluster) running() []int {
 	var ids []int
-	for id, p := range c.processes {
+	for _, p := range c.processes {
 		if !p.hasEnded() {
-			ids = append(ids, id)
+			ids = append(ids, p.id)
 		}
 	}
 	slices.Sort(ids)
 	return ids
 }
 
+// status returns errReported if a server has stopped with an error. A kill is no failure.
+func (c *cluster) status() error {
+	for _, p := range c.processes {
+		if p.hasEnded() && !p.killed && p.cmd.ProcessState.ExitCode() > 0 {
+			return errReported
+		}
+	}
+	return nil
+}
+
 // kill ends a server as kill -9 does, and returns when it is gone.
 func (c *cluster) kill(id int) error {
-	if !slices.Contains(c.running(), id) {
+	p := c.find(id)
+	if p == nil {
 		return fmt.Errorf("server %d is not running", id)
 	}
-	p := c.processes[id]
-	p.killed.Store(true)
+	p.killed = true
 	err := p.cmd.Process.Kill()
 	if err != nil && !errors.Is(err, os.ErrProcessDone) {
 		return err
@@ -2854,13 +2896,9 @@ func parsePeers(list string) (map[int]netip.AddrPort, error) {
 		if err != nil {
 			return nil, fmt.Errorf("-peers has %q: %w", peer, err)
 		}
-		for _, otherID := range slices.Sorted(maps.Keys(addresses)) {
-			other := addresses[otherID]
-			if id == otherID || address == other {
+		for otherID, otherAddress := range addresses {
+			if id == otherID || address == otherAddress {
 				return nil, fmt.Errorf("-peers has the number or the address of %q twice", peer)
-			}
-			if !isSameKind(address.Addr(), other.Addr()) {
-				return nil, fmt.Errorf("-peers has %v and %v, which cannot reach each other", address, other)
 			}
 		}
 		addresses[id] = address
@@ -2886,10 +2924,4 @@ func parsePeer(peer string) (id int, address netip.AddrPort, err error) {
 		return none, netip.AddrPort{}, errors.New("nobody can send to this address")
 	}
 	return id, netip.AddrPortFrom(ip, uint16(resolved.Port)), nil
-}
-
-// isSameKind reports whether two addresses are both loopback or both not, and of one IP version.
-// It is easy to mix kinds by accident: on Debian, a machine's own name means a loopback address.
-func isSameKind(a, b netip.Addr) bool {
-	return a.IsLoopback() == b.IsLoopback() && a.Is4() == b.Is4()
 }

@@ -91,7 +91,7 @@ func newTestServer(given state) *server {
 	s.leaderID = given.LeaderID
 	s.now = 3
 	s.electionAt = farAway
-	s.votes = map[int]bool{}
+	s.votes = serverSet{}
 	s.followers = map[int]*progress{}
 	for _, peer := range s.peers {
 		s.followers[peer] = &progress{nextIndex: len(given.Log) + 1, heartbeatAt: farAway}
@@ -108,7 +108,7 @@ func newTestServer(given state) *server {
 // testEntry makes an entry. At the same index and term, it is always the same.
 func testEntry(index, term int) entry {
 	request := clientRequest{Client: "c1", Serial: int64(index), Command: fmt.Sprintf("set x %d", index)}
-	return entry{Term: term, Command: request.String()}
+	return entry{Term: term, Command: formatRequest(request)}
 }
 
 // entriesOf makes a log, with the empty entry 0 in front.
@@ -149,8 +149,9 @@ func messagesTo(id int, messages []message) []message {
 // says then begins with the rule.
 func example(t *testing.T, rule string, check func(t *testing.T)) {
 	t.Helper()
-	name := strings.NewReplacer("[", "", "]", "", "(", "", ")", "").Replace(rule) // -run would read them as a pattern.
-	t.Run(name, func(t *testing.T) {
+	// The flag -run would read brackets as a pattern.
+	withoutBrackets := strings.NewReplacer("[", "", "]", "", "(", "", ")", "")
+	t.Run(withoutBrackets.Replace(rule), func(t *testing.T) {
 		t.Helper()
 		t.Log(rule)
 		timer := limitTime(rule, 20*time.Second)
@@ -749,7 +750,7 @@ func TestStartElection(t *testing.T) {
 	}
 	type result struct {
 		State     state
-		Votes     map[int]bool
+		Votes     serverSet
 		Restarted bool // its election timeout
 		Requests  []request
 	}
@@ -758,7 +759,7 @@ func TestStartElection(t *testing.T) {
 		given := state{CurrentTerm: 5, VotedFor: 3, Log: []int{1, 4}, LeaderID: 3}
 		s := newTestServer(given)
 		s.electionAt = s.now + 1
-		s.votes = map[int]bool{2: true} // of an earlier election
+		s.votes = serverSet{2: true} // of an earlier election
 		s.startElection()
 		got := result{
 			State:     stateOf(s),
@@ -778,7 +779,7 @@ func TestStartElection(t *testing.T) {
 		}
 		compare(t, fmt.Sprintf("%v, and it starts an election", given), got, result{
 			State:     state{Role: candidate, CurrentTerm: 6, VotedFor: 1, Log: []int{1, 4}},
-			Votes:     map[int]bool{1: true},
+			Votes:     serverSet{1: true},
 			Restarted: true,
 			Requests: []request{
 				{To: 2, Term: 6, CandidateID: 1, LastLogIndex: 2, LastLogTerm: 4},
@@ -941,7 +942,7 @@ func TestBecomeLeader(t *testing.T) {
 func TestReplicate(t *testing.T) {
 	type known struct { // what the leader knows about S2
 		NextIndex   int
-		InFlight    bool
+		SentUpTo    int
 		HeartbeatIn int // ticks
 	}
 	type part struct {
@@ -951,8 +952,7 @@ func TestReplicate(t *testing.T) {
 	}
 	type result struct {
 		Messages    []part
-		InFlight    bool
-		LastSent    int
+		SentUpTo    int
 		HeartbeatIn int // ticks
 	}
 	rows := []struct {
@@ -970,7 +970,7 @@ func TestReplicate(t *testing.T) {
 			given: known{NextIndex: 5, HeartbeatIn: 0},
 			want: result{
 				Messages:    []part{{PrevLogIndex: 4, PrevLogTerm: 5}},
-				LastSent:    4,
+				SentUpTo:    4,
 				HeartbeatIn: heartbeatInterval,
 			},
 		},
@@ -979,33 +979,30 @@ func TestReplicate(t *testing.T) {
 			given: known{NextIndex: 3, HeartbeatIn: 1},
 			want: result{
 				Messages:    []part{{PrevLogIndex: 2, PrevLogTerm: 2, Entries: []int{5, 5}}},
-				InFlight:    true,
-				LastSent:    4,
+				SentUpTo:    4,
 				HeartbeatIn: heartbeatInterval,
 			},
 		},
 		{
 			rule:  "[Lead3] A single entry is enough for that",
-			given: known{NextIndex: 4, HeartbeatIn: 1},
+			given: known{NextIndex: 4, SentUpTo: 3, HeartbeatIn: 1},
 			want: result{
 				Messages:    []part{{PrevLogIndex: 3, PrevLogTerm: 5, Entries: []int{5}}},
-				InFlight:    true,
-				LastSent:    4,
+				SentUpTo:    4,
 				HeartbeatIn: heartbeatInterval,
 			},
 		},
 		{
 			rule:  "Not in the figure: while the leader waits for a reply, it sends no entries",
-			given: known{NextIndex: 3, InFlight: true, HeartbeatIn: 1},
-			want:  result{InFlight: true, HeartbeatIn: 1},
+			given: known{NextIndex: 3, SentUpTo: 3, HeartbeatIn: 1},
+			want:  result{SentUpTo: 3, HeartbeatIn: 1},
 		},
 		{
 			rule:  "Not in the figure: but they may be lost, so the next heartbeat has them again",
-			given: known{NextIndex: 4, InFlight: true, HeartbeatIn: 0},
+			given: known{NextIndex: 4, SentUpTo: 4, HeartbeatIn: 0},
 			want: result{
 				Messages:    []part{{PrevLogIndex: 3, PrevLogTerm: 5, Entries: []int{5}}},
-				InFlight:    true,
-				LastSent:    4,
+				SentUpTo:    4,
 				HeartbeatIn: heartbeatInterval,
 			},
 		},
@@ -1014,8 +1011,7 @@ func TestReplicate(t *testing.T) {
 			given: known{NextIndex: 1, HeartbeatIn: 1},
 			want: result{
 				Messages:    []part{{PrevLogIndex: 0, PrevLogTerm: 0, Entries: []int{1, 2, 5, 5}}},
-				InFlight:    true,
-				LastSent:    4,
+				SentUpTo:    4,
 				HeartbeatIn: heartbeatInterval,
 			},
 		},
@@ -1025,10 +1021,10 @@ func TestReplicate(t *testing.T) {
 			s := newTestServer(state{Role: leader, CurrentTerm: 5, VotedFor: 1, Log: []int{1, 2, 5, 5}})
 			p := s.followers[2]
 			p.nextIndex = row.given.NextIndex
-			p.inFlight = row.given.InFlight
+			p.sentUpTo = row.given.SentUpTo
 			p.heartbeatAt = s.now + row.given.HeartbeatIn
 			messages := takeStep(s)
-			got := result{InFlight: p.inFlight, LastSent: p.lastSent, HeartbeatIn: p.heartbeatAt - s.now}
+			got := result{SentUpTo: p.sentUpTo, HeartbeatIn: p.heartbeatAt - s.now}
 			for _, m := range messagesTo(2, messages) {
 				if m.AppendEntries == nil {
 					t.Errorf("a leader sends AppendEntries, and not %s", textOf(m))
@@ -1117,8 +1113,7 @@ func TestAppendEntriesReply(t *testing.T) {
 			p := s.followers[2]
 			p.nextIndex = row.given.NextIndex
 			p.matchIndex = row.given.MatchIndex
-			p.inFlight = true // All entries are in flight, so only a refusal makes the leader send more.
-			p.lastSent = 10
+			p.sentUpTo = 10 // All entries are on their way, so only a refusal makes the leader send more.
 			s.receive(message{From: 2, Term: row.gets.Term, AppendEntriesReply: &appendEntriesReply{
 				Success:      row.gets.Success,
 				MatchIndex:   row.gets.MatchIndex,
@@ -1152,8 +1147,7 @@ func TestOneBatchInFlight(t *testing.T) {
 	example(t, rule, func(t *testing.T) {
 		s := newTestServer(state{Role: leader, CurrentTerm: 5, VotedFor: 1, Log: []int{5, 5, 5}})
 		s.followers[2].nextIndex = 1
-		s.followers[2].inFlight = true
-		s.followers[2].lastSent = 2
+		s.followers[2].sentUpTo = 2
 		var sent []int // messages to S2 after each reply
 		for _, index := range []int{1, 2, 2} {
 			s.receive(message{From: 2, Term: 5, AppendEntriesReply: &appendEntriesReply{
@@ -1192,13 +1186,13 @@ func TestCommit(t *testing.T) {
 			commitIndex: 2,
 		},
 		{
-			rule:        "[Lead4] Copies of an entry of an earlier term do not count, however many there are: Figure 8",
+			rule:        "[Lead4] Copies of an entry of an earlier term do not count, however many: Figure 8",
 			log:         []int{2, 4},
 			matchIndex:  []int{2, 2},
 			commitIndex: 0,
 		},
 		{
-			rule:        "[Lead4] Nor do they if the leader has an entry of its own term, and nobody else: Figure 8 (c)",
+			rule:        "[Lead4] Nor do they if only the leader has an entry of its own term: Figure 8 (c)",
 			log:         []int{2, 5},
 			matchIndex:  []int{1, 1},
 			commitIndex: 0,
@@ -1417,8 +1411,6 @@ func TestRepeatedRequests(t *testing.T) {
 
 // notebook is an environment that notes in which order a server uses it.
 type notebook struct {
-	environment // It is nil, and lets this compile if an exercise gives the interface more methods.
-
 	saveError error
 	done      []string
 	applied   []string
@@ -1792,13 +1784,8 @@ func (g *group) expect(when string, id int, log []int, commitIndex int) {
 	compare(g.t, fmt.Sprintf("%s\nS%d", when, id), got, want)
 }
 
-// beginsWithEntry reports whether a new leader begins with an entry, as exercise 2 wants it.
-func beginsWithEntry() bool {
-	s := newTestServer(state{Role: candidate, CurrentTerm: 1, VotedFor: 1})
-	s.receive(message{From: 2, Term: 1, RequestVoteReply: &requestVoteReply{VoteGranted: true}})
-	takeStep(s)
-	return s.lastLogIndex() == 1 && s.log[1].Term == 1
-}
+// leaderBeginsWithEntry becomes true when you solve exercise 2. A few stories are different then.
+const leaderBeginsWithEntry = false
 
 // TestFigure7 has the leader of Figure 7 and the followers (a) to (f). After one command of its
 // term, all logs are equal to the leader's.
@@ -1816,7 +1803,7 @@ func TestFigure7(t *testing.T) {
 	if g.servers[1].role != leader {
 		t.Fatal("S1 does not win, though (a), (b), (e) and (f) may vote for it")
 	}
-	if !beginsWithEntry() {
+	if !leaderBeginsWithEntry {
 		g.submit(1, "set x 8")
 	}
 	g.talk()
@@ -1830,7 +1817,7 @@ func TestFigure7(t *testing.T) {
 // TestFigure8 begins where Figure 8 has (b): S1 has led term 2, S5 has led term 3, and each has
 // left an entry at index 2.
 func TestFigure8(t *testing.T) {
-	if beginsWithEntry() {
+	if leaderBeginsWithEntry {
 		t.Skip("a leader that begins with an entry of its own commits the old ones at once")
 	}
 	figure8b := func() *group {
@@ -1998,9 +1985,9 @@ func TestCheck(t *testing.T) {
 	for _, row := range rows {
 		err := row.request.check()
 		if row.want != "" {
-			expectError(t, row.request.String(), err, row.want)
+			expectError(t, formatRequest(row.request), err, row.want)
 		} else if err != nil {
-			t.Errorf("%.100s\n%v", row.request, err)
+			t.Errorf("%.100s\n%v", formatRequest(row.request), err)
 		}
 	}
 }
@@ -2029,7 +2016,7 @@ var testFile = []struct {
 func stateText(state persistentState) string {
 	log := []string{}
 	for i := 1; i < len(state.log); i++ {
-		log = append(log, state.log[i].String())
+		log = append(log, formatEntry(state.log[i]))
 	}
 	return fmt.Sprintf("term %d vote %d log %q", state.currentTerm, state.votedFor, log)
 }
@@ -2287,7 +2274,7 @@ func checkBatches(t *testing.T, number int, request clientRequest) {
 	t.Helper()
 	s := newTestServer(state{Role: leader, CurrentTerm: math.MaxInt, VotedFor: 1})
 	for range number {
-		s.log = append(s.log, entry{Term: s.currentTerm, Command: request.String()})
+		s.log = append(s.log, entry{Term: s.currentTerm, Command: formatRequest(request)})
 	}
 	messages := takeStep(s)
 	if len(messages) != 2 {
@@ -2341,7 +2328,7 @@ func TestDatagrams(t *testing.T) {
 		{
 			datagram{Message: &message{From: 1, To: 2, Term: 3, AppendEntries: &appendEntries{
 				LeaderID: 1, PrevLogIndex: 4, PrevLogTerm: 2, LeaderCommit: 4,
-				Entries: []entry{{Term: 3, Command: request.String()}},
+				Entries: []entry{{Term: 3, Command: formatRequest(request)}},
 			}}},
 			`{"message":{"from":1,"to":2,"term":3,"appendEntries":{"leaderId":1,"prevLogIndex":4,"prevLogTerm":2,` +
 				`"entries":["3 c7 1 set x \"<&>\""],"leaderCommit":4}}}`,
@@ -2622,7 +2609,7 @@ func (w *world) deliver(n *node, from netip.AddrPort, d datagram) {
 		if err := n.host.receive(from, d); err != nil {
 			w.fail("Figure 3", "S%d stops: %v", n.id, err)
 		}
-		w.judge(n)
+		w.observe(n)
 	})
 	w.turn(n)
 }
@@ -2639,13 +2626,14 @@ func (w *world) turn(n *node) {
 	}
 	n.inbox = nil
 	err := n.host.advance()
-	w.judge(n)
+	w.observe(n)
 	switch {
 	case errors.Is(err, errDies):
 		w.crash(n)
 	case err != nil:
 		w.fail("Step", "S%d stops: %v", n.id, err)
 	default:
+		w.rememberMachine(n.host)
 		w.judgeMachine(n.host)
 		n.whenFree(func() { w.turn(n) })
 	}
@@ -3040,21 +3028,23 @@ type seen struct {
 	lastLogTerm  int
 }
 
-// judge judges a server as it is now.
-func (w *world) judge(n *node) {
+// observe looks at a server as it is now. It remembers what is new, and judges all of it.
+func (w *world) observe(n *node) {
 	s := n.host.server
-	if s.currentTerm == n.saved.currentTerm && n.saved.votedFor != none && s.votedFor != n.saved.votedFor {
+	hasVoted := s.currentTerm == n.saved.currentTerm && n.saved.votedFor != none
+	if hasVoted && s.votedFor != n.saved.votedFor {
 		w.fail("Election Safety", "S%d has voted for S%d in term %d, and has forgotten it",
 			n.id, n.saved.votedFor, s.currentTerm)
 	}
 	if s.role == leader {
+		w.rememberLeader(s)
 		w.judgeElection(s)
 	}
 	if s.commitIndex < n.seen.commitIndex {
 		w.fail("commitIndex", "that of S%d falls from %d to %d", n.id, n.seen.commitIndex, s.commitIndex)
 	}
 	if !w.conditions.snapshots {
-		w.judgeLog(n)
+		w.observeLog(n)
 	} else if !slices.IsSorted(termsOf(s.log)) {
 		w.fail("Log Matching", "the terms in the log of S%d fall", s.id)
 	}
@@ -3065,14 +3055,28 @@ func (w *world) judge(n *node) {
 	}
 }
 
+// rememberLeader remembers the first leader of each term.
+func (w *world) rememberLeader(s *server) {
+	if _, ok := w.past.terms[s.currentTerm]; !ok {
+		w.past.terms[s.currentTerm] = &knownTerm{leader: s.id, matchIndex: map[int]int{}}
+	}
+}
+
 // judgeElection is about Election Safety: "at most one leader can be elected in a given term".
 func (w *world) judgeElection(s *server) {
-	known, ok := w.past.terms[s.currentTerm]
-	if !ok {
-		w.past.terms[s.currentTerm] = &knownTerm{leader: s.id, matchIndex: map[int]int{}}
-	} else if known.leader != s.id {
-		w.fail("Election Safety", "S%d leads term %d, and S%d did before",
-			s.id, s.currentTerm, known.leader)
+	first := w.past.terms[s.currentTerm].leader
+	if first != s.id {
+		w.fail("Election Safety", "S%d leads term %d, and S%d did before", s.id, s.currentTerm, first)
+	}
+}
+
+// rememberMachine remembers the first state machine that has applied this many entries.
+func (w *world) rememberMachine(h *host) {
+	if _, ok := w.past.machines[h.server.lastApplied]; !ok {
+		w.past.machines[h.server.lastApplied] = &store{
+			values: maps.Clone(h.store.values),
+			latest: maps.Clone(h.store.latest),
+		}
 	}
 }
 
@@ -3080,14 +3084,7 @@ func (w *world) judgeElection(s *server) {
 // same values, and the same answers for the clients.
 func (w *world) judgeMachine(h *host) {
 	s := h.server
-	known, ok := w.past.machines[s.lastApplied]
-	if !ok {
-		w.past.machines[s.lastApplied] = &store{
-			values: maps.Clone(h.store.values),
-			latest: maps.Clone(h.store.latest),
-		}
-		return
-	}
+	known := w.past.machines[s.lastApplied]
 	sameValues := maps.Equal(h.store.values, known.values)
 	sameAnswers := maps.Equal(h.store.latest, known.latest)
 	if !sameValues || !sameAnswers {
@@ -3138,23 +3135,43 @@ func (w *world) maybeCompact(n *node) {
 	}
 }
 
-// judgeLog judges the log of a server, and what the server believes of other logs.
-func (w *world) judgeLog(n *node) {
+// observeLog looks at the log of a server, and at what the server believes of other logs.
+func (w *world) observeLog(n *node) {
 	s := n.host.server
 	if s.role == leader {
-		known := w.past.terms[s.currentTerm]
-		if known.log == nil {
-			known.log = slices.Clone(s.log)
-			w.judgeNewLeader(s)
-		}
-		w.judgeMatchIndex(s, known.matchIndex)
+		w.observeLeader(s)
 	}
 	if s.lastLogIndex() != n.seen.lastLogIndex || s.lastLogTerm() != n.seen.lastLogTerm {
-		w.judgeAppendOnly(s)
 		w.judgeLogMatching(s)
 	}
 	if s.commitIndex > n.seen.commitIndex {
+		w.rememberCommitted(s)
 		w.judgeCommitted(s)
+	}
+}
+
+// observeLeader remembers what a leader adds to its log, since it decides the log of its term.
+func (w *world) observeLeader(s *server) {
+	known := w.past.terms[s.currentTerm]
+	if known.log == nil {
+		w.judgeNewLeader(s)
+	}
+	w.judgeAppendOnly(s)
+	known.log = append(known.log, s.log[len(known.log):]...)
+
+	for _, peer := range s.peers {
+		match := s.followers[peer].matchIndex
+		if match != known.matchIndex[peer] {
+			w.judgeMatchIndex(s, peer, known.matchIndex[peer])
+			known.matchIndex[peer] = match
+		}
+	}
+}
+
+func (w *world) rememberCommitted(s *server) {
+	for index := len(w.past.committed); index <= s.commitIndex; index++ {
+		e := committedEntry{entryTerm: s.log[index].Term, committedIn: s.currentTerm}
+		w.past.committed = append(w.past.committed, e)
 	}
 }
 
@@ -3172,10 +3189,6 @@ func (w *world) judgeNewLeader(s *server) {
 // judgeCommitted is about Leader Completeness, too. If a server could win an election now without
 // the last committed entry, that was committed too early. Figure 8 is such a case.
 func (w *world) judgeCommitted(s *server) {
-	for index := len(w.past.committed); index <= s.commitIndex; index++ {
-		e := committedEntry{entryTerm: s.log[index].Term, committedIn: s.currentTerm}
-		w.past.committed = append(w.past.committed, e)
-	}
 	term := s.log[s.commitIndex].Term
 	for _, possible := range w.nodes {
 		votes := 0
@@ -3211,9 +3224,6 @@ func isUpToDate(candidate, voter []entry) bool {
 // judgeAppendOnly is about Leader Append-Only: "a leader never overwrites or deletes entries in its
 // log; it only appends new entries".
 func (w *world) judgeAppendOnly(s *server) {
-	if s.role != leader {
-		return
-	}
 	known := w.past.terms[s.currentTerm]
 	if !startsWith(s.log, known.log) {
 		w.fail("Leader Append-Only", "S%d leads term %d, and has changed or lost an entry",
@@ -3230,9 +3240,6 @@ func (w *world) judgeLogMatching(s *server) {
 	if !ok {
 		w.fail("Log Matching", "S%d has an entry of term %d, which nobody has led", s.id, term)
 	}
-	if s.role == leader && s.currentTerm == term { // The leader decides what the log of its term is.
-		known.log = append(known.log, s.log[len(known.log):]...)
-	}
 	if !startsWith(known.log, s.log) {
 		w.fail("Log Matching", "S%d has entry %d of term %d, but not the log that S%d had then",
 			s.id, s.lastLogIndex(), term, known.leader)
@@ -3246,26 +3253,18 @@ func startsWith(log, beginning []entry) bool {
 
 // judgeMatchIndex is about what a leader believes of its followers. It never falls, and it is
 // certain: the follower knows of this term, and its disk has all these entries.
-func (w *world) judgeMatchIndex(s *server, known map[int]int) {
-	for _, peer := range s.peers {
-		match := s.followers[peer].matchIndex
-		if match < known[peer] {
-			w.fail("matchIndex", "S%d lowers that of S%d from %d to %d",
-				s.id, peer, known[peer], match)
-		}
-		if match == known[peer] {
-			continue
-		}
-		known[peer] = match
-		saved := w.nodes[peer-1].saved
-		if saved.currentTerm > s.currentTerm {
-			continue // Since then, it may have lost some of them.
-		}
-		stored := match < len(s.log) && startsWith(saved.log, s.log[:match+1])
-		if !stored || saved.currentTerm < s.currentTerm {
-			w.fail("matchIndex", "S%d counts on S%d up to entry %d, which is not certain",
-				s.id, peer, match)
-		}
+func (w *world) judgeMatchIndex(s *server, peer, before int) {
+	match := s.followers[peer].matchIndex
+	if match < before {
+		w.fail("matchIndex", "S%d lowers that of S%d from %d to %d", s.id, peer, before, match)
+	}
+	saved := w.nodes[peer-1].saved
+	if saved.currentTerm > s.currentTerm {
+		return // Since then, it may have lost some of them.
+	}
+	stored := match < len(s.log) && startsWith(saved.log, s.log[:match+1])
+	if !stored || saved.currentTerm < s.currentTerm {
+		w.fail("matchIndex", "S%d counts on S%d up to entry %d, which is not certain", s.id, peer, match)
 	}
 }
 
@@ -3586,11 +3585,13 @@ var (
 	seedsFlag = flag.Int("seeds", 2000, "simulator: play this `many` lives")
 )
 
+const randomnessHint = "does a rule range over a map, or use other random numbers than s.random?"
+
 // TestSimulator looks for a life that fails, and tells the end of its story.
 func TestSimulator(t *testing.T) {
 	if *seedFlag != 0 {
 		story, err := tellLife(*seedFlag)
-		fmt.Println(endOf(story)) // With t.Log, the story of a life that does not fail would be seen only with -v.
+		fmt.Println(endOf(story)) // Without -v, t.Log would show only the story of a failure.
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -3603,7 +3604,7 @@ func TestSimulator(t *testing.T) {
 	story, secondErr := tellLife(seed)
 	fmt.Println(endOf(story))
 	if secondErr == nil {
-		t.Fatalf("%v\nthe second time, life %d does not fail; does a rule range over a map, or use other random numbers than s.random?", err, seed)
+		t.Fatalf("%v\nthe second time, life %d does not fail; %s", err, seed, randomnessHint)
 	}
 	t.Fatalf("%v\nplay this life again: go test -run TestSimulator -seed %d", err, seed)
 }
@@ -3658,7 +3659,7 @@ func TestSameSeed(t *testing.T) {
 			t.Fatalf("life %d fails: %v", seed, errors.Join(firstErr, secondErr))
 		}
 		if !slices.Equal(first, second) {
-			t.Fatalf("seed %d leads to two different lives; does a rule range over a map, or use other random numbers than s.random?", seed)
+			t.Fatalf("seed %d leads to two different lives; %s", seed, randomnessHint)
 		}
 	}
 }
@@ -3702,11 +3703,6 @@ func TestMain(m *testing.M) {
 		main()
 		return
 	}
-	// The processes mostly wait, so eight tests fit side by side, even on a small machine.
-	if err := flag.Set("test.parallel", "8"); err != nil {
-		panic(err)
-	}
-	flag.Parse()
 	m.Run()
 }
 
@@ -4002,11 +3998,15 @@ func TestSlowServer(t *testing.T) {
 	s, c := newScriptedServer(t)
 	older := c.newRequest("get x")
 	request := c.newRequest("incr n")
-	if a := c.ask(1, request, time.Millisecond); !errors.Is(a.err, errNoAnswer) {
-		t.Fatalf("the server is silent, and the answer is %v", a)
+	if _, err := c.ask(1, request, time.Millisecond); !errors.Is(err, errNoAnswer) {
+		t.Fatalf("the server is silent, and the error is %v", err)
 	}
 	s.answer(newReply(older, "old", nil), newReply(request, "1", nil))
-	compare(t, "the second attempt", c.ask(1, request, 5*time.Second).String(), "1")
+	result, err := c.ask(1, request, 5*time.Second)
+	if err != nil {
+		t.Fatal(err)
+	}
+	compare(t, "the second attempt", result, "1")
 }
 
 // TestDoubledRefusal has a refusal that arrives twice. The second copy must not count for the next
@@ -4015,14 +4015,17 @@ func TestDoubledRefusal(t *testing.T) {
 	s, c := newScriptedServer(t)
 	request := c.newRequest("incr n")
 	refusal := newReply(request, "", errNotLeader)
-	first := make(chan answer)
-	go func() { first <- c.ask(1, request, 5*time.Second) }()
+	first := make(chan error)
+	go func() {
+		_, err := c.ask(1, request, 5*time.Second)
+		first <- err
+	}()
 	s.answer(refusal, refusal)
-	if a := <-first; !errors.Is(a.err, errNotLeader) {
-		t.Fatalf("the server refuses, and the answer is %v", a)
+	if err := <-first; !errors.Is(err, errNotLeader) {
+		t.Fatalf("the server refuses, and the error is %v", err)
 	}
-	if a := c.ask(1, request, 50*time.Millisecond); !errors.Is(a.err, errNoAnswer) {
-		t.Errorf("now the server is silent, and the answer is %v", a)
+	if _, err := c.ask(1, request, 50*time.Millisecond); !errors.Is(err, errNoAnswer) {
+		t.Errorf("now the server is silent, and the error is %v", err)
 	}
 }
 
@@ -4042,18 +4045,19 @@ func TestNobodyThere(t *testing.T) {
 	}
 }
 
-// TestLongTypedLine has a line of the length at which a terminal cuts. The null device is the same
-// kind of file as a terminal.
+// TestLongTypedLine has a line of the length at which a terminal cuts.
 func TestLongTypedLine(t *testing.T) {
-	terminal, err := os.Open(os.DevNull)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer terminal.Close()
+	const (
+		terminal = true
+		pipe     = false
+	)
 	line := strings.Repeat("a", 4095) + "\n"
 	expectError(t, "a typed line of 4,096 bytes", checkTyping(line, terminal), "the terminal has cut")
 	if err := checkTyping(line[1:], terminal); err != nil {
 		t.Errorf("a typed line of 4,095 bytes: %v", err)
+	}
+	if err := checkTyping(line, pipe); err != nil {
+		t.Errorf("a piped line of 4,096 bytes: %v", err)
 	}
 }
 
@@ -4072,20 +4076,21 @@ func TestLines(t *testing.T) {
 		{"\x1b[A", "error: arrow keys do not work here; for line editing, use rlwrap go run ."},
 		{"hello", `error: unknown command "hello"; see help`},
 		{"@2 hello", `error: unknown command "hello"; see help`},
-		{"@2 kill 3", "error: name the servers after the command, as in kill 2"},
+		{"@2 kill 3", "error: name the server after the command, as in kill 2"},
 		{"get", "error: get needs KEY, and nothing else"},
 		{"@4 get x", "error: there is no server 4"},
 		{"@2 get x", "error: not the leader"},
 		{"@1 timeout", "error: a leader has no election timeout"},
 		{"look here", "error: look takes no argument"},
-		{"freeze now", "error: wrong number of arguments for freeze; see help"},
-		{"cut", "error: wrong number of arguments for cut; see help"},
-		{"cut 2,x", `error: "x" is not the number of a server; type 2, or 2,3`},
+		{"freeze now", "error: freeze takes no argument"},
+		{"cut", "error: cut needs one argument; see help"},
+		{"cut 2,x", `error: "x" is not the number of one server, such as 2`},
+		{"kill 2,3", `error: "2,3" is not the number of one server, such as 2`},
 		{"@S1 heal", "ok"},
 		{"watch 3", "error: the level is 0, 1 or 2"},
 		{"tick x", "error: tick needs a number from 1 to 1000, or no argument"},
 		{"kill 9", "error: there is no server 9"},
-		{"kill 2,2", "error: server 2 is listed twice"},
+		{"@2,2 tick", "error: server 2 is listed twice"},
 		{"start 2", "error: server 2 is running already"},
 		{"\n# a comment\nset x 1", "ok"},
 		{"  get   x  ", "1"},
@@ -4105,7 +4110,7 @@ func TestLines(t *testing.T) {
 // TestNarration counts what the servers tell. Heartbeats are no events, so an idle cluster is
 // silent.
 func TestNarration(t *testing.T) {
-	if beginsWithEntry() {
+	if leaderBeginsWithEntry {
 		t.Skip("the servers also tell of the entries with which leaders begin")
 	}
 	t.Parallel()
@@ -4113,7 +4118,8 @@ func TestNarration(t *testing.T) {
 	s.expect("@1 timeout", "ok")
 	s.expect("set x 1", "ok")
 	s.expect("tick 20", "ok")
-	s.expect("kill 1,2", "ok")
+	s.expect("kill 1", "ok")
+	s.expect("kill 2", "ok")
 	s.expect("timeout", "ok") // S3 is alone now, and tries in vain.
 	s.expect("watch 2", "ok")
 	s.expect("timeout", "ok")
@@ -4258,8 +4264,9 @@ func TestObey(t *testing.T) {
 		{"192.0.2.2:5000", "peek x", "(none)"},
 	}
 	for _, row := range rows {
-		reply := l.handleControl(netip.MustParseAddrPort(row.from), clientRequest{Command: row.command})
-		if got := answerOf(reply); got != row.want {
+		result, err := l.runControl(netip.MustParseAddrPort(row.from), row.command)
+		got := answer{result: result, err: err}
+		if got.String() != row.want {
 			t.Errorf("%s from %s\ngot  %s\nwant %s", row.command, row.from, got, row.want)
 		}
 	}
@@ -4310,8 +4317,6 @@ func TestExitCodes(t *testing.T) {
 		{[]string{"-peers", "1=0.0.0.0:9001"}, 2, "can send to"},
 		{[]string{"-peers", "1=127.0.0.1:1,1=127.0.0.1:2"}, 2, "twice"},
 		{[]string{"-peers", "1=127.0.0.1:1,2=127.0.0.1:1"}, 2, "twice"},
-		{[]string{"-peers", "1=127.0.1.1:1,2=192.0.2.2:1"}, 2, "cannot reach each other"},
-		{[]string{"-peers", "1=127.0.0.1:1,2=[::1]:1"}, 2, "cannot reach each other"},
 		{[]string{"-peers", peers, ""}, 2, "the command is empty"},
 		{[]string{"-peers", peers, "hello"}, 1, "unknown command"},
 		{[]string{"-id", ""}, 2, "servers are numbered from 1"},
@@ -4378,7 +4383,8 @@ func TestSamePorts(t *testing.T) {
 	folder := t.TempDir()
 	output, narration, code := runProgram(t, "look", "-peers", first.peers, "-dir", folder)
 	if code != 1 || output != "" || !strings.Contains(narration, "running already?") {
-		t.Errorf("got exit code %d, %s%s\nwant exit code 1, and the question whether it runs already", code, output, narration)
+		t.Errorf("got exit code %d, %s%s\nwant exit code 1, and the question whether it runs already",
+			code, output, narration)
 	}
 	files, err := os.ReadDir(folder)
 	if err != nil {
@@ -4427,15 +4433,19 @@ func TestStoppedServer(t *testing.T) {
 // viewOf returns what a server answers to look. That must fit into a datagram.
 func viewOf(t *testing.T, s *server) view {
 	t.Helper()
-	data := encode(datagram{ClientReply: &clientReply{View: newTestLab(s).view()}})
+	result, err := controlLook(newTestLab(s), "")
+	if err != nil {
+		t.Fatal(err)
+	}
+	data := encode(datagram{ClientReply: &clientReply{Result: result}})
 	if len(data) > maxDatagram {
 		t.Errorf("the answer to look has %d bytes", len(data))
 	}
-	var d datagram
-	if err := json.Unmarshal(data, &d); err != nil {
+	var v view
+	if err := json.Unmarshal([]byte(result), &v); err != nil {
 		t.Fatal(err)
 	}
-	return *d.ClientReply.View
+	return v
 }
 
 // TestDraw draws a leader, a follower that lacks an entry, and a server that does not answer.
@@ -4469,7 +4479,7 @@ func TestLongLog(t *testing.T) {
 	s := newTestServer(state{CurrentTerm: 1})
 	for range 1000 {
 		request := clientRequest{Client: "c1", Serial: 1, Command: "set x " + strings.Repeat("a", 10_000)}
-		s.log = append(s.log, entry{Term: 1, Command: request.String()})
+		s.log = append(s.log, entry{Term: 1, Command: formatRequest(request)})
 	}
 	picture := draw([]int{1}, map[int]view{1: viewOf(t, s)})
 	lines := strings.Split(picture, "\n")
@@ -4519,7 +4529,7 @@ func TestNobodyStays(t *testing.T) {
 // TestNotes plays the experiments of NOTES.md with real servers. There, a block "sh" starts a
 // cluster, blocks "raft" are typed into its console, and blocks "text" are what it answers.
 func TestNotes(t *testing.T) {
-	if beginsWithEntry() {
+	if leaderBeginsWithEntry {
 		t.Skip("the pictures do not have the entries with which leaders begin")
 	}
 	notes := readFile(t, "NOTES.md")
@@ -4729,7 +4739,8 @@ func TestExercise1(t *testing.T) {
 
 // TestExercise2 is about a leader's first entry. Entries of earlier terms have to wait for an entry
 // of the leader's own term. That need not come from a client: an empty one is enough. (Append it
-// after nextIndex is set, or the followers miss it at first. And parseRequest must accept it.)
+// after nextIndex is set, or the followers miss it at first. And parseRequest must accept it.) When
+// it works, set leaderBeginsWithEntry, for the other tests.
 func TestExercise2(t *testing.T) {
 	runOnlyIfNamed(t, "Exercise")
 	g := newGroup(t, 4, []int{1}, []int{1}, []int{1})
@@ -4788,7 +4799,8 @@ func TestExercise3(t *testing.T) {
 				"slowly, with one refusal for each: the end of §5.3")
 		}
 		if sent > 3000 {
-			t.Fatalf("1,000 entries conflict, and the leader has sent %d, also those that are equal: the end of §5.3", sent)
+			t.Fatalf("1,000 entries conflict, and the leader has sent %d, also those that are equal: "+
+				"the end of §5.3", sent)
 		}
 	}
 }

@@ -444,12 +444,12 @@ const (
 	entryOverhead = 12    // bytes that an entry counts besides its command
 )
 
-// firstBatch returns the first entries, as many as fit into one message.
+// firstBatch returns the first entries, as many as fit into one message, but at least one.
 func firstBatch(entries []entry) []entry {
 	size := 0
 	for i, e := range entries {
 		size += entryOverhead + len(e.Command)
-		if size > maxBatchSize {
+		if size > maxBatchSize && i > 0 {
 			return entries[:i]
 		}
 	}
@@ -1071,9 +1071,6 @@ func (state *persistentState) replayEntry(text string) error {
 	if err != nil {
 		return err
 	}
-	if _, err := parseRequest(e.Command); err != nil {
-		return err // The server would stop when it applies this entry.
-	}
 	if e.Term > state.currentTerm {
 		return errors.New("its term is later than currentTerm")
 	}
@@ -1096,6 +1093,9 @@ func parseEntry(text string) (entry, error) {
 	term, err := strconv.Atoi(termText)
 	if err != nil {
 		return entry{}, fmt.Errorf("bad term: %w", err)
+	}
+	if _, err := parseRequest(command); err != nil {
+		return entry{}, err // A server would stop when it applies this entry.
 	}
 	return entry{Term: term, Command: command}, nil
 }
@@ -2027,7 +2027,7 @@ func (l *link) roundTrip(request clientRequest, timeout time.Duration) (clientRe
 		l.close()
 		return clientReply{}, fmt.Errorf("%w: %w", errUnreachable, err)
 	}
-	reply, err := l.read(request.Serial, timeout)
+	reply, err := l.read(request, timeout)
 	if errors.Is(err, os.ErrDeadlineExceeded) {
 		return clientReply{}, errNoAnswer
 	}
@@ -2062,8 +2062,9 @@ func (l *link) close() {
 	l.conn = nil
 }
 
-// read waits for the reply with this serial. It skips late replies to earlier requests.
-func (l *link) read(serial int64, timeout time.Duration) (clientReply, error) {
+// read waits for the reply to this request. It skips late replies to earlier requests, and to other
+// clients that had this port before.
+func (l *link) read(request clientRequest, timeout time.Duration) (clientReply, error) {
 	if err := l.conn.SetReadDeadline(time.Now().Add(timeout)); err != nil {
 		return clientReply{}, err
 	}
@@ -2077,8 +2078,9 @@ func (l *link) read(serial int64, timeout time.Duration) (clientReply, error) {
 		if err := json.Unmarshal(buffer[:size], &d); err != nil {
 			return clientReply{}, err
 		}
-		if d.ClientReply != nil && d.ClientReply.Serial == serial {
-			return *d.ClientReply, nil
+		reply := d.ClientReply
+		if reply != nil && reply.Client == request.Client && reply.Serial == request.Serial {
+			return *reply, nil
 		}
 	}
 }

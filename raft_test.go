@@ -2293,6 +2293,18 @@ func checkBatches(t *testing.T, number int, request clientRequest) {
 	}
 }
 
+// TestHugeEntry has an entry that is larger than a batch. An empty batch would be sent for ever.
+func TestHugeEntry(t *testing.T) {
+	huge := entry{Term: 1, Command: strings.Repeat("a", maxBatchSize)}
+	compare(t, "the entries in the batch", len(firstBatch([]entry{huge, huge})), 1)
+}
+
+// TestEntryWithoutRequest has a message with an entry that a server could save, but not read again.
+func TestEntryWithoutRequest(t *testing.T) {
+	_, err := overWire(message{AppendEntries: &appendEntries{Entries: []entry{{Term: 1, Command: "hello"}}}})
+	expectError(t, "a message with the entry 1 hello", err, "is not a request")
+}
+
 // TestBatchIsCopy has a leader that is deposed while its message is still in the outbox. The new
 // leader replaces an entry, and the old message must not change with it.
 func TestBatchIsCopy(t *testing.T) {
@@ -4007,6 +4019,23 @@ func TestSlowServer(t *testing.T) {
 		t.Fatal(err)
 	}
 	compare(t, "the second attempt", result, "1")
+}
+
+// TestReplyToOtherClient has a late reply to a client that had the same port before. Its serial is
+// the same, but it must not count.
+func TestReplyToOtherClient(t *testing.T) {
+	s, c := newScriptedServer(t)
+	request := c.newRequest("get x")
+	other := clientRequest{Client: "other", Serial: request.Serial, Command: "get y"}
+	if _, err := c.ask(1, request, time.Millisecond); !errors.Is(err, errNoAnswer) {
+		t.Fatalf("the server is silent, and the error is %v", err)
+	}
+	s.answer(newReply(other, "the value of y", nil), newReply(request, "the value of x", nil))
+	result, err := c.ask(1, request, 5*time.Second)
+	if err != nil {
+		t.Fatal(err)
+	}
+	compare(t, "get x", result, "the value of x")
 }
 
 // TestDoubledRefusal has a refusal that arrives twice. The second copy must not count for the next

@@ -5,7 +5,7 @@
 //
 // Part I is Raft. Put Figure 2 beside it and tick off its lines (Ongaro and Ousterhout, "In Search
 // of an Understandable Consensus Algorithm", extended version). You may stop after that. Part II
-// adds a key-value store, a disk and UDP. Part III is a laboratory for the experiments in NOTES.md.
+// adds a key-value store, a disk, UDP and a client. Part III is the laboratory for NOTES.md.
 //
 // A tag in a comment marks the line that carries out a rule of the figure:
 //
@@ -111,7 +111,7 @@ type progress struct {
 
 	// These are not in the figure. They decide when the follower gets its next message.
 	heartbeatAt int // the tick at which the next heartbeat is due
-	sentUpTo    int // the index of the last entry that was sent, or 0 after a refusal
+	sentUpTo    int // the index of the last entry that was sent, or 0 if it was refused
 }
 
 // A serverSet has the numbers of some servers.
@@ -414,19 +414,25 @@ func (s *server) replicate(peer int) {
 		s.sendAppendEntries(peer)
 		return
 	}
-	if p.sentUpTo >= p.nextIndex {
-		return // Entries are on their way. If they get lost, the next heartbeat has them again.
+	if p.hasEntriesInFlight() {
+		return // If they get lost, the next heartbeat has them again.
 	}
 	if s.lastLogIndex() >= p.nextIndex { // [Lead3]
 		s.sendAppendEntries(peer)
 	}
 }
 
+// hasEntriesInFlight reports whether the leader is waiting for a reply to entries. For example, it
+// has sent the entries 4 and 5. It waits until a reply raises nextIndex from 4 to 6.
+func (p *progress) hasEntriesInFlight() bool {
+	return p.sentUpTo >= p.nextIndex
+}
+
 // sendAppendEntries sends a follower the entries from nextIndex on, if there are any.
 func (s *server) sendAppendEntries(peer int) {
 	p := s.followers[peer]
 	prevLogIndex := p.nextIndex - 1
-	entries := firstBatch(s.log[p.nextIndex:])
+	entries := firstBatch(s.log[p.nextIndex:]) // as many as fit into one message
 	s.enqueue(peer, message{AppendEntries: &appendEntries{
 		LeaderID:     s.id,
 		PrevLogIndex: prevLogIndex,
@@ -436,24 +442,6 @@ func (s *server) sendAppendEntries(peer int) {
 	}})
 	p.heartbeatAt = s.now + heartbeatInterval
 	p.sentUpTo = prevLogIndex + len(entries)
-}
-
-// A message has to fit into a datagram, which limits its entries.
-const (
-	maxBatchSize  = 32000 // bytes
-	entryOverhead = 12    // bytes that an entry counts besides its command
-)
-
-// firstBatch returns the first entries, as many as fit into one message, but at least one.
-func firstBatch(entries []entry) []entry {
-	size := 0
-	for i, e := range entries {
-		size += entryOverhead + len(e.Command)
-		if size > maxBatchSize && i > 0 {
-			return entries[:i]
-		}
-	}
-	return entries
 }
 
 // handleAppendEntries is the receiver's side of AppendEntries.
@@ -466,6 +454,7 @@ func (s *server) handleAppendEntries(m message) appendEntriesReply {
 	// The terms are equal now, thanks to [All2]. So the sender is the leader of this term.
 	if s.role == candidate { // [Cand3]
 		s.becomeFollower()
+		s.narrate("Cand3", "gives up, since S%d has won", args.LeaderID)
 	}
 	s.leaderID = args.LeaderID
 	s.resetElectionTimeout() // [Fol2] Hearing from the leader puts off an election.
@@ -481,9 +470,9 @@ func (s *server) handleAppendEntries(m message) appendEntriesReply {
 	// must not be committed. Unlike the figure, this compares after taking the minimum. Otherwise a
 	// late message, with a small lastNewIndex, could lower commitIndex.
 	lastNewIndex := args.PrevLogIndex + len(args.Entries)
-	committed := min(args.LeaderCommit, lastNewIndex)
-	if committed > s.commitIndex { // [AE5]
-		s.commitIndex = committed
+	newCommitIndex := min(args.LeaderCommit, lastNewIndex)
+	if newCommitIndex > s.commitIndex { // [AE5]
+		s.commitIndex = newCommitIndex
 	}
 	return appendEntriesReply{Success: true, MatchIndex: lastNewIndex}
 }
@@ -493,24 +482,23 @@ func (s *server) hasEntry(index, term int) bool {
 	return index <= s.lastLogIndex() && s.log[index].Term == term
 }
 
-// storeEntries puts the leader's entries into the log, from this index on.
-func (s *server) storeEntries(index int, entries []entry) {
-	for len(entries) > 0 && s.hasEntry(index, entries[0].Term) {
-		entries = entries[1:] // An earlier message has brought this one.
-		index++
+// storeEntries puts the leader's entries into the log, from the index first on. Only a conflict
+// deletes anything. A late message may end earlier than the log, and what follows it must stay.
+func (s *server) storeEntries(first int, entries []entry) {
+	for i, e := range entries {
+		index := first + i
+		if s.hasEntry(index, e.Term) {
+			continue // An earlier message has brought this one.
+		}
+		if index <= s.lastLogIndex() { // [AE3] The log has this index, but with another term.
+			s.log = s.log[:index]
+			s.savedUpTo = min(s.savedUpTo, index-1) // What takes their place has to be saved.
+			s.narrate("AE3", "deletes entry %d, which conflicts, and all after it", index)
+		}
+		s.log = append(s.log, entries[i:]...) // [AE4] This entry is new, and so are all after it.
+		s.narrate("AE4", "stores the entries up to %d", s.lastLogIndex())
+		return
 	}
-	if len(entries) == 0 {
-		return // Nothing is deleted. A late message may end earlier than the log.
-	}
-
-	if index <= s.lastLogIndex() { // [AE3] The log has this index, but with another term.
-		s.log = s.log[:index]
-		s.savedUpTo = min(s.savedUpTo, index-1) // The disk has the deleted entries, too.
-		s.narrate("AE3", "deletes entry %d, which conflicts, and all after it", index)
-	}
-
-	s.log = append(s.log, entries...) // [AE4]
-	s.narrate("AE4", "stores the entries up to %d", s.lastLogIndex())
 }
 
 // handleAppendEntriesReply is the leader's side of AppendEntries.
@@ -527,13 +515,30 @@ func (s *server) handleAppendEntriesReply(m message) {
 		return
 	}
 
-	// The follower has refused, so the leader goes back. After a late or doubled refusal, it goes
-	// too far back. That is safe, since the follower skips the entries that it has.
+	// The follower has refused, so the leader goes back. It may go below matchIndex, in case the
+	// follower has lost the end of its file. After a late refusal, that is too far back. It is safe,
+	// but it takes time to send the entries again.
 	if p.nextIndex > 1 { // [Lead3]
 		p.nextIndex--
 	}
 	p.nextIndex = min(p.nextIndex, reply.LastLogIndex+1) // This is a shortcut for a short log.
 	p.sentUpTo = 0                                       // The next step tries again.
+}
+
+// firstBatch returns the first entries: as many as fit into a datagram, but at least one.
+func firstBatch(entries []entry) []entry {
+	const (
+		maxSize  = 32000 // bytes; this is half a datagram, since JSON may double the size of a text
+		overhead = 12    // bytes for each entry; doubled, this is room for its term and its quotes
+	)
+	size := 0
+	for i, e := range entries {
+		size += overhead + len(e.Command)
+		if size > maxSize && i > 0 {
+			return entries[:i]
+		}
+	}
+	return entries
 }
 
 // ---- 6. Commit, save and apply (§5.3, §5.4.2) ---------------------------------------------------
@@ -566,8 +571,8 @@ func (s *server) advanceCommitIndex() {
 	}
 }
 
-// isOnMajority reports whether a majority stores the entry at this index. The leader's own copy
-// counts, since perform saves an entry before any reply is read and before the entry is applied.
+// isOnMajority reports whether a majority stores the entry at this index. The leader counts its own
+// copy, too. That copy is on its disk before anybody hears of the commit, as perform shows below.
 func (s *server) isOnMajority(index int) bool {
 	copies := 1 // the leader's own
 	for _, peer := range s.peers {
@@ -592,8 +597,8 @@ type environment interface {
 
 // perform carries out what the rules have decided. After an error, the server must stop.
 //
-// What a server says must still hold after a crash. So RequestVote, all replies and the responses to
-// clients wait for the disk. For speed, AppendEntries does not, and all servers write at the same
+// A vote, a success and a response to a client are promises, which must hold after a crash. So they
+// wait for the disk. AppendEntries does not wait, so that leader and followers write at the same
 // time. If the leader crashes before its write, the followers merely have uncommitted entries.
 func (s *server) perform(env environment) error {
 	var afterSave []message
@@ -635,7 +640,7 @@ func (s *server) applyCommitted(env environment) error {
 
 // ======== PART II: THE SERVER ====================================================================
 //
-// This part is the environment that perform needs. A host owns the pieces, and connects them:
+// This part is the environment that perform needs, and a client. A host connects the pieces:
 //
 //	ticks, datagrams --> loop --> host --> server     the rules          Part I
 //	                                   --> store      keys and values    chapter 7
@@ -647,9 +652,9 @@ func (s *server) applyCommitted(env environment) error {
 // The state machine is a key-value store. Every command goes through the log, even get. Otherwise a
 // leader that was deposed, and does not know it yet, could answer with an old value.
 //
-// A client that gets no answer sends its request again (as askLeader in chapter 11 does). So the log
-// may have a request twice. To carry it out only once, the store remembers its latest reply to each
-// client. That is enough, since a client has only one request open at a time.
+// A client that gets no answer sends its request again. So the log may have a request twice. To
+// carry it out only once, the store remembers its latest reply to each client. That is enough, since
+// a client has only one request open at a time.
 
 // A clientRequest is a command from a client.
 type clientRequest struct {
@@ -864,7 +869,7 @@ func firstWord(line string) (word, rest string) {
 
 const (
 	maxClientName = 64    // bytes
-	maxCommand    = 16384 // bytes
+	maxCommand    = 16384 // bytes; any one command fits into a datagram
 )
 
 // check returns an error if a request must not get into a log.
@@ -936,17 +941,17 @@ func newDisk(file io.Writer, saved persistentState) *disk {
 	return &disk{file: file, currentTerm: saved.currentTerm, votedFor: saved.votedFor}
 }
 
-// save appends what has changed, in a single write.
+// save appends what has changed, in a single write. That write returns only after a sync.
 func (d *disk) save(state persistentState, savedUpTo int) error {
 	var lines bytes.Buffer
 	if state.currentTerm != d.currentTerm || state.votedFor != d.votedFor {
 		// The term and the vote share a record, so that a crash cannot separate them.
 		record := fmt.Sprintf("term %d vote %d", state.currentTerm, state.votedFor)
-		lines.WriteString(lineOf(record))
+		lines.WriteString(formatLine(record))
 	}
 	for index := savedUpTo + 1; index < len(state.log); index++ {
 		record := "entry " + strconv.Itoa(index) + " " + formatEntry(state.log[index])
-		lines.WriteString(lineOf(record))
+		lines.WriteString(formatLine(record))
 	}
 	if lines.Len() == 0 {
 		return nil
@@ -959,7 +964,17 @@ func (d *disk) save(state persistentState, savedUpTo int) error {
 	return nil
 }
 
-func lineOf(record string) string {
+// formatHeader returns the first record in the file of a server.
+func formatHeader(id int, members []int) string {
+	const version = 3
+	var numbers []string
+	for _, member := range members {
+		numbers = append(numbers, strconv.Itoa(member))
+	}
+	return fmt.Sprintf("raft.go %d server %d of %s", version, id, strings.Join(numbers, ","))
+}
+
+func formatLine(record string) string {
 	return checksum(record) + " " + record + "\n"
 }
 
@@ -967,8 +982,8 @@ func checksum(record string) string {
 	return fmt.Sprintf("%08x", crc32.ChecksumIEEE([]byte(record)))
 }
 
-// recordOf is the reverse of lineOf.
-func recordOf(line string) (string, error) {
+// parseLine is the reverse of formatLine.
+func parseLine(line string) (string, error) {
 	sum, record, ok := strings.Cut(strings.TrimSuffix(line, "\n"), " ")
 	if !ok || sum != checksum(record) {
 		return "", errors.New("wrong checksum")
@@ -979,21 +994,19 @@ func recordOf(line string) (string, error) {
 // replay returns the state that a file holds, and how many of its bytes are finished lines.
 func replay(data, header string) (state persistentState, size int, err error) {
 	state = initialState()
-	headerLine := lineOf(header)
+	headerLine := formatLine(header)
 	headerIsUnfinished := len(data) < len(headerLine) && strings.HasPrefix(headerLine, data)
 	if headerIsUnfinished {
 		return state, 0, nil // This includes the empty file.
 	}
 
-	// The newline may be missing. Then this line is not the header, and is refused as such.
-	firstLine, rest, _ := strings.Cut(data, "\n")
-	found, err := recordOf(firstLine)
+	firstLine, rest, _ := strings.Cut(data, "\n") // Without a newline, one of the next checks fails.
+	found, err := parseLine(firstLine)
 	if err != nil {
 		return persistentState{}, 0, damageError(1, err)
 	}
 	if found != header {
-		err := fmt.Errorf("it is for %.80q, not for %q; check -n, or use another -dir", found, header)
-		return persistentState{}, 0, err
+		return persistentState{}, 0, otherFileError(found, header)
 	}
 
 	size = len(headerLine)
@@ -1011,12 +1024,16 @@ func replay(data, header string) (state persistentState, size int, err error) {
 	return state, size, nil
 }
 
+func otherFileError(found, header string) error {
+	return fmt.Errorf("it is for %.80q, not for %q; check -n, or use another -dir", found, header)
+}
+
 func damageError(lineNumber int, err error) error {
 	return fmt.Errorf("line %d is damaged: %w; start only the other servers, with -id", lineNumber, err)
 }
 
 func (state *persistentState) replayLine(line string) error {
-	record, err := recordOf(line)
+	record, err := parseLine(line)
 	if err != nil {
 		return err
 	}
@@ -1173,7 +1190,7 @@ type logFile struct {
 // not synced. On some file systems, a power failure right after the first start may lose it.)
 func (f *logFile) prepare(header string) error {
 	if f.size == 0 {
-		if _, err := io.WriteString(f, lineOf(header)); err != nil {
+		if _, err := io.WriteString(f, formatLine(header)); err != nil {
 			return err
 		}
 	}
@@ -1196,7 +1213,7 @@ func (f *logFile) Write(data []byte) (int, error) {
 	if err := f.file.Sync(); err != nil {
 		return n, err
 	}
-	// A second cluster may have passed the first check at the same moment.
+	// Another writer may have come since the first check. Then nothing must be promised.
 	if err := checkSize(f.file.Name(), f.size); err != nil {
 		return n, err
 	}
@@ -1265,6 +1282,26 @@ func newHost(s *server, d *disk, n network, addresses map[int]netip.AddrPort) *h
 		addresses: addresses,
 		waiting:   map[clientRequest]netip.AddrPort{},
 	}
+}
+
+// openHost returns a host with the state from its file. The file stays open until the process ends.
+func openHost(id int, addresses map[int]netip.AddrPort, dir string, n network) (*host, error) {
+	members := slices.Sorted(maps.Keys(addresses))
+	name := filepath.Join(dir, fmt.Sprintf("server-%d.log", id))
+	file, saved, err := openLog(name, formatHeader(id, members))
+	if err != nil {
+		return nil, err
+	}
+	var peers []int
+	for _, member := range members {
+		if member != id {
+			peers = append(peers, member)
+		}
+	}
+	random := rand.New(rand.NewPCG(rand.Uint64(), rand.Uint64()))
+	s := newServer(id, peers, saved, random)
+	d := newDisk(file, saved)
+	return newHost(s, d, n, addresses), nil
 }
 
 func (h *host) tick() {
@@ -1349,15 +1386,15 @@ func (h *host) apply(command string) error {
 		return err
 	}
 	reply, hasReply := h.store.apply(request)
-	client, isWaiting := h.waiting[request]
+	address, isWaiting := h.waiting[request]
 	delete(h.waiting, request)
 	if hasReply && isWaiting {
-		h.respond(client, reply) // [Lead2]
+		h.respond(address, reply) // [Lead2]
 	}
 	return nil
 }
 
-// A handler is what the loop drives. A host has these methods, and so has the lab of chapter 10,
+// A handler is what the loop drives. A host has these methods, and so has the lab of chapter 11,
 // which wraps a host.
 type handler interface {
 	tick()
@@ -1391,7 +1428,7 @@ func loop(h handler, ticks <-chan struct{}, packets <-chan packet) error {
 	}
 }
 
-// takeInput waits for one input. Nobody else receives, so a queued input needs no waiting.
+// takeInput waits for one input, and gives it to the handler.
 func takeInput(h handler, ticks <-chan struct{}, packets <-chan packet) error {
 	select {
 	case <-ticks:
@@ -1410,8 +1447,8 @@ const (
 
 // startClock returns a channel that gets a tick at every interval.
 //
-// A few ticks can wait, so that a slow write does not slow down the clock. When the channel is full,
-// time.Tick drops the rest. So a server that has slept for ten seconds, or has waited that long for
+// A few ticks can wait, so that a slow write does not slow down the clock. Beyond those, time.Tick
+// drops what nobody takes. So a server that has slept for ten seconds, or has waited that long for
 // its disk, goes on as if almost no time had passed. The next message tells it what it has missed.
 func startClock(interval time.Duration) <-chan struct{} {
 	ticks := make(chan struct{}, maxWaitingTicks)
@@ -1423,8 +1460,6 @@ func startClock(interval time.Duration) <-chan struct{} {
 	return ticks
 }
 
-// JSON may double the bytes of a command, so maxBatchSize is less than half of maxDatagram. And
-// maxCommand is smaller still, so that a batch has room for any one entry.
 const (
 	maxDatagram  = 65507   // bytes; this is the limit of UDP over IPv4
 	socketBuffer = 1 << 20 // bytes; the default is too small for many clients
@@ -1440,8 +1475,11 @@ type socket struct {
 // listen binds the address of one server.
 func listen(id int, addresses map[int]netip.AddrPort) (*socket, error) {
 	conn, err := net.ListenUDP("udp", net.UDPAddrFromAddrPort(addresses[id]))
-	if err != nil {
+	if errors.Is(err, syscall.EADDRINUSE) {
 		return nil, fmt.Errorf("%w; is server %d running already?", err, id)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("%w; check -id and -peers", err)
 	}
 	if err := setBuffers(conn); err != nil {
 		conn.Close()
@@ -1457,18 +1495,18 @@ func setBuffers(conn *net.UDPConn) error {
 	return conn.SetWriteBuffer(socketBuffer)
 }
 
-func (s *socket) send(to netip.AddrPort, d datagram) {
-	if _, err := s.conn.WriteToUDPAddrPort(encode(d), to); err != nil {
-		s.warnings.printf("a datagram was not sent (%v); can the servers of -peers reach each other?", err)
+func (sock *socket) send(to netip.AddrPort, d datagram) {
+	if _, err := sock.conn.WriteToUDPAddrPort(encode(d), to); err != nil {
+		sock.warnings.printf("a datagram was not sent (%v); can the servers of -peers reach each other?", err)
 	}
 }
 
 // read passes on the datagrams that arrive. It returns only with an error.
-func (s *socket) read(packets chan<- packet) error {
+func (sock *socket) read(packets chan<- packet) error {
 	var warnings throttle
 	buffer := make([]byte, maxDatagram)
 	for {
-		size, from, err := s.conn.ReadFromUDPAddrPort(buffer)
+		size, from, err := sock.conn.ReadFromUDPAddrPort(buffer)
 		if err != nil {
 			return err
 		}
@@ -1479,7 +1517,7 @@ func (s *socket) read(packets chan<- packet) error {
 		}
 		// Anybody may be a client, but a message must come from the address of its server. Beyond
 		// that, the servers trust each other, as Raft does.
-		if d.Message != nil && from != s.addresses[d.Message.From] {
+		if d.Message != nil && from != sock.addresses[d.Message.From] {
 			warnings.printf("a message from %v was ignored; do all servers have the same -peers?", from)
 			continue
 		}
@@ -1524,12 +1562,170 @@ func (e *entry) UnmarshalText(text []byte) error {
 	return nil
 }
 
+// ---- 10. The client (§8) ------------------------------------------------------------------------
+//
+// A client has to find the leader, and to ask again if it gets no answer. If it gives up, it may not
+// know whether its command was carried out.
+
+// A client sends requests to the servers. One goroutine may use it at a time.
+type client struct {
+	ids      []int // all servers, in ascending order
+	links    map[int]*link
+	patience time.Duration // how long it tries to find the leader
+
+	name      string
+	serial    int64 // of the latest request
+	nextToAsk int   // a position in ids
+}
+
+const (
+	answerTimeout = 800 * time.Millisecond
+	retryPause    = 20 * time.Millisecond
+	minPatience   = 4 * time.Second
+)
+
+func newClient(addresses map[int]netip.AddrPort, tickLength time.Duration) *client {
+	links := map[int]*link{}
+	for id, address := range addresses {
+		links[id] = &link{address: address}
+	}
+	twoElections := 2 * maxElectionTimeout * tickLength
+	return &client{
+		ids:      slices.Sorted(maps.Keys(addresses)),
+		links:    links,
+		patience: max(minPatience, twoElections),
+		name:     fmt.Sprintf("c%x", rand.Uint64()),
+	}
+}
+
+func (c *client) newRequest(command string) clientRequest {
+	c.serial++
+	return clientRequest{Client: c.name, Serial: c.serial, Command: command}
+}
+
+var (
+	errUnreachable = errors.New("server unreachable") // This attempt has certainly not arrived.
+	errNoAnswer    = errors.New("no answer; a write may still happen")
+	errNoLeader    = errors.New("no leader; does a majority run, with this -n? If frozen, type @1 timeout")
+)
+
+// askLeader asks one server after another, until the leader answers or the time is up. The serial
+// stays the same, so the command is carried out at most once. Redirects are for other programs: right
+// after a crash they lead to the dead server, and this client knows all addresses anyway.
+func (c *client) askLeader(command string) (string, error) {
+	request := c.newRequest(command)
+	if err := request.check(); err != nil {
+		return "", err
+	}
+	failure := errNoLeader
+	deadline := time.Now().Add(c.patience)
+	for time.Now().Before(deadline) {
+		result, err := c.ask(c.ids[c.nextToAsk], request, answerTimeout)
+		switch {
+		case errors.Is(err, errNoAnswer):
+			failure = err // That server may have the command in its log, whatever the others say.
+		case errors.Is(err, errNotLeader), errors.Is(err, errUnreachable):
+			// That server has done nothing.
+		default:
+			return result, err
+		}
+		c.nextToAsk = (c.nextToAsk + 1) % len(c.ids)
+		time.Sleep(retryPause)
+	}
+	return "", failure
+}
+
+// ask sends a request to one server, once.
+func (c *client) ask(id int, request clientRequest, timeout time.Duration) (string, error) {
+	reply, err := c.links[id].roundTrip(request, timeout)
+	if err != nil {
+		return "", err
+	}
+	return reply.outcome()
+}
+
+// A link is a client's way to one server.
+type link struct {
+	address netip.AddrPort
+	conn    *net.UDPConn // nil, unless a reply is outstanding
+}
+
+// roundTrip sends a request and waits for its reply. An error is errUnreachable or errNoAnswer.
+//
+// A slow server may reply after the timeout. So then the socket stays open, and the next attempt
+// finds that reply. After a reply, the socket is closed, since a second copy of it may follow.
+func (l *link) roundTrip(request clientRequest, timeout time.Duration) (clientReply, error) {
+	if err := l.open(); err != nil {
+		return clientReply{}, fmt.Errorf("%w: %w", errUnreachable, err)
+	}
+	if _, err := l.conn.Write(encode(datagram{ClientRequest: &request})); err != nil {
+		l.close()
+		return clientReply{}, fmt.Errorf("%w: %w", errUnreachable, err)
+	}
+	reply, err := l.read(request, timeout)
+	if errors.Is(err, os.ErrDeadlineExceeded) {
+		return clientReply{}, errNoAnswer
+	}
+	l.close()
+	if errors.Is(err, syscall.ECONNREFUSED) { // The system says that nobody has this port.
+		return clientReply{}, errUnreachable
+	}
+	if err != nil {
+		return clientReply{}, fmt.Errorf("%w (%w)", errNoAnswer, err)
+	}
+	return reply, nil
+}
+
+func (l *link) open() error {
+	if l.conn != nil {
+		return nil
+	}
+	conn, err := net.DialUDP("udp", nil, net.UDPAddrFromAddrPort(l.address))
+	if err != nil {
+		return err
+	}
+	if err := setBuffers(conn); err != nil {
+		conn.Close()
+		return err
+	}
+	l.conn = conn
+	return nil
+}
+
+func (l *link) close() {
+	l.conn.Close() // A UDP socket has nothing to flush, so no error matters.
+	l.conn = nil
+}
+
+// read waits for the reply to this request. It skips late replies to earlier requests, and to other
+// clients that had this port before.
+func (l *link) read(request clientRequest, timeout time.Duration) (clientReply, error) {
+	if err := l.conn.SetReadDeadline(time.Now().Add(timeout)); err != nil {
+		return clientReply{}, err
+	}
+	buffer := make([]byte, maxDatagram)
+	for {
+		size, err := l.conn.Read(buffer)
+		if err != nil {
+			return clientReply{}, err
+		}
+		var d datagram
+		if err := json.Unmarshal(buffer[:size], &d); err != nil {
+			return clientReply{}, err
+		}
+		reply := d.ClientReply
+		if reply != nil && reply.Client == request.Client && reply.Serial == request.Serial {
+			return *reply, nil
+		}
+	}
+}
+
 // ======== PART III: THE LABORATORY ===============================================================
 //
 // This part has no more rules of Raft. It is the tool for the experiments in NOTES.md, which you can
 // use without reading it.
 
-// ---- 10. Narration and experiments --------------------------------------------------------------
+// ---- 11. Narration and experiments --------------------------------------------------------------
 //
 // A server narrates each event in one line, with its role, its term and the tag of the rule:
 //
@@ -1545,7 +1741,14 @@ type lab struct {
 	wires     *wires // the host's network
 	frozen    bool   // the clock stands still
 	narrating bool
-	pending   []pendingReply // A reply waits until the effects of its control are saved and sent.
+	pending   []pendingReply // the replies to controls, which leave after the next step
+}
+
+// newLab returns the lab for a host whose network is w.
+func newLab(h *host, w *wires) *lab {
+	l := &lab{host: h, wires: w}
+	h.server.narrate = l.narrate
+	return l
 }
 
 type pendingReply struct {
@@ -1563,12 +1766,13 @@ func (l *lab) receive(from netip.AddrPort, d datagram) error {
 	if l.wires.isCut(d) {
 		return nil
 	}
-	if request := d.ClientRequest; request != nil && isControl(request.Command) {
-		result, err := l.runControl(from, request.Command)
-		l.pending = append(l.pending, pendingReply{to: from, reply: newReply(*request, result, err)})
-		return nil
+	if d.ClientRequest == nil || !isControl(d.ClientRequest.Command) {
+		return l.host.receive(from, d)
 	}
-	return l.host.receive(from, d)
+	result, err := l.runControl(from, d.ClientRequest.Command)
+	reply := newReply(*d.ClientRequest, result, err)
+	l.pending = append(l.pending, pendingReply{to: from, reply: reply})
+	return nil
 }
 
 func (l *lab) advance() error {
@@ -1585,7 +1789,7 @@ func (l *lab) advance() error {
 // wires is a network on which a person can cut the wires to other servers, and watch the messages.
 type wires struct {
 	network   network   // the real one
-	cutOff    serverSet // messages from and to these servers get lost; this server may be one
+	cutOff    serverSet // messages from and to these servers get lost
 	narrating bool
 }
 
@@ -1665,13 +1869,13 @@ func serverName(id int) string {
 type control struct {
 	run         func(l *lab, argument string) (result string, err error)
 	hasArgument bool
-	onlyReads   bool // Other machines may give it, too.
+	allowRemote bool // It changes nothing, so it may come from another machine.
 }
 
-// controls has all controls, by their first word. The text help in chapter 11 explains them.
+// controls has all controls, by their first word. The console's help explains them.
 var controls = map[string]control{
-	"look":    {run: controlLook, onlyReads: true},
-	"peek":    {run: controlPeek, onlyReads: true, hasArgument: true},
+	"look":    {run: controlLook, allowRemote: true},
+	"peek":    {run: controlPeek, allowRemote: true, hasArgument: true},
 	"timeout": {run: controlTimeout},
 	"freeze":  {run: controlFreeze},
 	"thaw":    {run: controlThaw},
@@ -1691,7 +1895,7 @@ func isControl(command string) bool {
 func (l *lab) runControl(from netip.AddrPort, command string) (string, error) {
 	verb, argument := firstWord(command)
 	c := controls[verb]
-	if !c.onlyReads && !l.isLocal(from) {
+	if !c.allowRemote && !l.isLocal(from) {
 		return "", errors.New("a server obeys only its own machine")
 	}
 	if c.hasArgument && len(strings.Fields(argument)) != 1 {
@@ -1849,96 +2053,14 @@ func describe(e entry) string {
 	return fmt.Sprintf("%d %s", e.Term, request.Command)
 }
 
-// ---- 11. The client, the picture and the console ------------------------------------------------
-
-// A client sends requests to the servers. One goroutine may use it at a time.
-type client struct {
-	ids      []int // all servers, in ascending order
-	links    map[int]*link
-	patience time.Duration // how long it tries to find the leader
-
-	name       string
-	serial     int64 // of the latest request
-	firstToAsk int   // a position in ids
-}
+// ---- 12. The picture and the console ------------------------------------------------------------
+//
+// Both are clients that ask several servers at once.
 
 const (
-	answerTimeout = 800 * time.Millisecond
-	lookTimeout   = 200 * time.Millisecond // It is short, so that a stopped server delays no picture.
-	retryPause    = 20 * time.Millisecond
-	minPatience   = 4 * time.Second
-	settleLimit   = 500 * time.Millisecond
+	lookTimeout = 200 * time.Millisecond // It is short, so that a stopped server delays no picture.
+	settleLimit = 500 * time.Millisecond
 )
-
-func newClient(addresses map[int]netip.AddrPort, tickLength time.Duration) *client {
-	links := map[int]*link{}
-	for id, address := range addresses {
-		links[id] = &link{address: address}
-	}
-	twoElections := 2 * maxElectionTimeout * tickLength
-	return &client{
-		ids:      slices.Sorted(maps.Keys(addresses)),
-		links:    links,
-		patience: max(minPatience, twoElections),
-		name:     fmt.Sprintf("c%x", rand.Uint64()),
-	}
-}
-
-func (c *client) newRequest(command string) clientRequest {
-	c.serial++
-	return clientRequest{Client: c.name, Serial: c.serial, Command: command}
-}
-
-var (
-	errUnreachable = errors.New("server unreachable") // The request has certainly not arrived.
-	errNoAnswer    = errors.New("no answer; a write may still happen")
-)
-
-// askLeader asks one server after another, until the leader answers or the time is up. The serial
-// stays the same, so the command is carried out at most once. Redirects are for other programs: right
-// after a crash they lead to the dead server, and this client knows all addresses anyway.
-func (c *client) askLeader(command string) (string, error) {
-	request := c.newRequest(command)
-	if err := request.check(); err != nil {
-		return "", err
-	}
-	var unreachable error
-	wasRefused := false
-	wasSilent := false
-	deadline := time.Now().Add(c.patience)
-	for time.Now().Before(deadline) {
-		result, err := c.ask(c.ids[c.firstToAsk], request, answerTimeout)
-		switch {
-		case errors.Is(err, errNoAnswer):
-			wasSilent = true
-		case errors.Is(err, errNotLeader):
-			wasRefused = true
-		case errors.Is(err, errUnreachable):
-			unreachable = err
-		default:
-			return result, err
-		}
-		c.firstToAsk = (c.firstToAsk + 1) % len(c.ids)
-		time.Sleep(retryPause)
-	}
-	switch {
-	case wasSilent: // That server may have the command in its log, whatever the others say.
-		return "", errNoAnswer
-	case wasRefused:
-		return "", errors.New("no leader; is a majority running? If frozen, type @1 timeout")
-	default:
-		return "", fmt.Errorf("%w; are the servers running, with this -n?", unreachable)
-	}
-}
-
-// ask sends a request to one server, once.
-func (c *client) ask(id int, request clientRequest, timeout time.Duration) (string, error) {
-	reply, err := c.links[id].roundTrip(request, timeout)
-	if err != nil {
-		return "", err
-	}
-	return reply.outcome()
-}
 
 // An answer is the outcome of a command at one server.
 type answer struct {
@@ -2007,82 +2129,6 @@ func isSameOutcome(a, b answer) bool {
 		return a.err.Error() == b.err.Error()
 	}
 	return a.err == nil && b.err == nil && a.result == b.result
-}
-
-// A link is a client's way to one server.
-type link struct {
-	address netip.AddrPort
-	conn    *net.UDPConn // nil, unless a reply is outstanding
-}
-
-// roundTrip sends a request and waits for its reply. An error is errUnreachable or errNoAnswer.
-//
-// After a timeout the socket stays open, so that the next attempt finds the reply of a slow server.
-// Otherwise it is closed, so that no doubled reply is mistaken for the reply to the next attempt.
-func (l *link) roundTrip(request clientRequest, timeout time.Duration) (clientReply, error) {
-	if err := l.open(); err != nil {
-		return clientReply{}, fmt.Errorf("%w: %w", errUnreachable, err)
-	}
-	if _, err := l.conn.Write(encode(datagram{ClientRequest: &request})); err != nil {
-		l.close()
-		return clientReply{}, fmt.Errorf("%w: %w", errUnreachable, err)
-	}
-	reply, err := l.read(request, timeout)
-	if errors.Is(err, os.ErrDeadlineExceeded) {
-		return clientReply{}, errNoAnswer
-	}
-	l.close()
-	if errors.Is(err, syscall.ECONNREFUSED) { // The system says that nobody has this port.
-		return clientReply{}, errUnreachable
-	}
-	if err != nil {
-		return clientReply{}, fmt.Errorf("%w (%w)", errNoAnswer, err)
-	}
-	return reply, nil
-}
-
-func (l *link) open() error {
-	if l.conn != nil {
-		return nil
-	}
-	conn, err := net.DialUDP("udp", nil, net.UDPAddrFromAddrPort(l.address))
-	if err != nil {
-		return err
-	}
-	if err := setBuffers(conn); err != nil {
-		conn.Close()
-		return err
-	}
-	l.conn = conn
-	return nil
-}
-
-func (l *link) close() {
-	l.conn.Close() // A UDP socket has nothing to flush, so no error matters.
-	l.conn = nil
-}
-
-// read waits for the reply to this request. It skips late replies to earlier requests, and to other
-// clients that had this port before.
-func (l *link) read(request clientRequest, timeout time.Duration) (clientReply, error) {
-	if err := l.conn.SetReadDeadline(time.Now().Add(timeout)); err != nil {
-		return clientReply{}, err
-	}
-	buffer := make([]byte, maxDatagram)
-	for {
-		size, err := l.conn.Read(buffer)
-		if err != nil {
-			return clientReply{}, err
-		}
-		var d datagram
-		if err := json.Unmarshal(buffer[:size], &d); err != nil {
-			return clientReply{}, err
-		}
-		reply := d.ClientReply
-		if reply != nil && reply.Client == request.Client && reply.Serial == request.Serial {
-			return *reply, nil
-		}
-	}
 }
 
 // The picture is the first box of Figure 2, with a column for each server.
@@ -2279,7 +2325,7 @@ type console struct {
 	client    *client
 	addresses map[int]netip.AddrPort
 	id        int      // the one server that this terminal is for, or none
-	cluster   *cluster // the processes that this terminal has started (chapter 12), or nil
+	cluster   *cluster // the processes that this terminal has started (chapter 13), or nil
 	failed    bool     // a command has failed
 }
 
@@ -2295,21 +2341,21 @@ func (c *console) readLines(input *os.File) error {
 	for {
 		line, err := reader.ReadString('\n')
 		if err == io.EOF && line == "" {
-			return c.status()
+			return c.exitError()
 		}
 		if err != nil && err != io.EOF {
 			return err
 		}
 		if err := checkTyping(line, isTerminal); err != nil {
-			c.print(oneAnswer("", err))
+			c.report(oneError(err))
 			continue
 		}
 		line = strings.TrimSpace(line)
 		if line == "quit" || line == "exit" {
-			return c.status()
+			return c.exitError()
 		}
 		if line != "" && !strings.HasPrefix(line, "#") {
-			c.print(c.execute(line))
+			c.report(c.execute(line))
 		}
 	}
 }
@@ -2327,8 +2373,9 @@ func checkTyping(line string, isTerminal bool) error {
 	return nil
 }
 
-// print prints a line for each answer, or a single line if they are all the same.
-func (c *console) print(answers []answer) {
+// report prints a line for each answer, or a single line if they are all the same. It also notes
+// an error for the exit code.
+func (c *console) report(answers []answer) {
 	if hasError(answers) {
 		c.failed = true
 	}
@@ -2355,8 +2402,8 @@ func (a answer) String() string {
 	return a.result
 }
 
-// status returns errReported if any command has failed.
-func (c *console) status() error {
+// exitError returns errReported if any command has failed.
+func (c *console) exitError() error {
 	if c.failed {
 		return errReported
 	}
@@ -2367,10 +2414,10 @@ func (c *console) status() error {
 func (c *console) execute(line string) []answer {
 	targets, command, err := c.splitTargets(line)
 	if err != nil {
-		return oneAnswer("", err)
+		return oneError(err)
 	}
 	if err := checkText(command); err != nil {
-		return oneAnswer("", err)
+		return oneError(err)
 	}
 
 	verb, argument := firstWord(command)
@@ -2393,18 +2440,22 @@ func (c *console) execute(line string) []answer {
 	return oneAnswer(c.client.askLeader(command))
 }
 
+func oneError(err error) []answer {
+	return []answer{{err: err}}
+}
+
 func oneAnswer(result string, err error) []answer {
 	return []answer{{result: result, err: err}}
 }
 
 // splitTargets takes a line such as "@2,3 freeze" apart. A line without @ has no targets.
-func (c *console) splitTargets(line string) (targets []int, command string, err error) {
+func (c *console) splitTargets(line string) ([]int, string, error) {
 	rest, ok := strings.CutPrefix(line, "@")
 	if !ok {
 		return nil, line, nil
 	}
 	list, command := firstWord(rest)
-	targets, err = parseServers(list, c.addresses)
+	targets, err := parseServers(list, c.addresses)
 	if err != nil {
 		return nil, "", err
 	}
@@ -2422,15 +2473,13 @@ func (c *console) askServers(targets []int, command string) []answer {
 	return answers
 }
 
-// ownServers returns the servers that run in this terminal, or all servers if none does.
+// ownServers returns the servers that this terminal has started and not killed, or else all.
 func (c *console) ownServers() []int {
 	if c.id != none {
 		return []int{c.id}
 	}
-	if c.cluster != nil {
-		if running := c.cluster.running(); len(running) > 0 {
-			return running
-		}
+	if c.cluster != nil && len(c.cluster.processes) > 0 {
+		return slices.Sorted(maps.Keys(c.cluster.processes))
 	}
 	return c.client.ids
 }
@@ -2461,15 +2510,15 @@ func (c *console) tick(targets []int, argument string) []answer {
 	if argument != "" {
 		number, err := strconv.Atoi(argument)
 		if err != nil || number < 1 || number > maxTicks {
-			return oneAnswer("", fmt.Errorf("tick needs a number from 1 to %d, or no argument", maxTicks))
+			return oneError(fmt.Errorf("tick needs a number from 1 to %d, or no argument", maxTicks))
 		}
 		count = number
 	}
-	var answers []answer
-	for range count {
-		latest := c.askServers(targets, "tick")
-		if !hasError(answers) { // A later success must not hide an error.
-			answers = latest
+	answers := c.askServers(targets, "tick")
+	for range count - 1 {
+		later := c.askServers(targets, "tick")
+		if hasError(later) { // An error is reported even if the ticks after it succeed.
+			answers = later
 		}
 	}
 	return answers
@@ -2480,7 +2529,7 @@ func hasError(answers []answer) bool {
 }
 
 func (c *console) kill(targets []int, argument string) (string, error) {
-	id, err := c.parseProcess(targets, argument)
+	id, err := c.chooseProcess(targets, argument)
 	if err != nil {
 		return "", err
 	}
@@ -2492,7 +2541,7 @@ func (c *console) kill(targets []int, argument string) (string, error) {
 }
 
 func (c *console) start(targets []int, argument string) (string, error) {
-	id, err := c.parseProcess(targets, argument)
+	id, err := c.chooseProcess(targets, argument)
 	if err != nil {
 		return "", err
 	}
@@ -2503,8 +2552,8 @@ func (c *console) start(targets []int, argument string) (string, error) {
 	return "ok", nil
 }
 
-// parseProcess returns the server that a person wants to kill or start.
-func (c *console) parseProcess(targets []int, argument string) (int, error) {
+// chooseProcess returns the server that a person wants to kill or start.
+func (c *console) chooseProcess(targets []int, argument string) (int, error) {
 	if c.cluster == nil {
 		return none, errors.New("this terminal has not started the cluster; use kill -9 and go run . -id N")
 	}
@@ -2514,7 +2563,7 @@ func (c *console) parseProcess(targets []int, argument string) (int, error) {
 	return parseServer(argument, c.addresses)
 }
 
-// ---- 12. Main -----------------------------------------------------------------------------------
+// ---- 13. Main -----------------------------------------------------------------------------------
 
 func main() {
 	log.SetFlags(0)
@@ -2537,13 +2586,17 @@ func main() {
 }
 
 func run(o options) error {
-	c := &console{client: newClient(o.addresses, o.tickLength), addresses: o.addresses, id: o.id}
+	c := &console{
+		client:    newClient(o.addresses, o.tickLength),
+		addresses: o.addresses,
+		id:        o.id,
+	}
 	switch {
 	case o.live:
 		return live(c.client)
 	case o.command != "":
-		c.print(c.execute(o.command))
-		return c.status()
+		c.report(c.execute(o.command))
+		return c.exitError()
 	case o.id != none:
 		return runServer(o, c)
 	default:
@@ -2563,13 +2616,13 @@ func runServer(o options, c *console) error {
 		return err
 	}
 	w := newWires(sock)
-	h, err := openHost(o, w)
+	h, err := openHost(o.id, o.addresses, o.dir, w)
 	if err != nil {
 		return err
 	}
-	l := &lab{host: h, wires: w, frozen: o.freeze}
+	l := newLab(h, w)
+	l.frozen = o.freeze
 	l.setWatchLevel(o.watch)
-	h.server.narrate = l.narrate
 
 	log.Printf("S%d is process %d at %v; entries in %s: %d",
 		o.id, os.Getpid(), o.addresses[o.id], o.dir, h.server.lastLogIndex())
@@ -2577,10 +2630,11 @@ func runServer(o options, c *console) error {
 		fmt.Println("ready")
 	}
 
+	ticks := startClock(o.tickLength)
 	packets := make(chan packet, maxWaitingPackets)
 	ended := make(chan error)
 	go func() { ended <- sock.read(packets) }()
-	go func() { ended <- loop(l, startClock(o.tickLength), packets) }()
+	go func() { ended <- loop(l, ticks, packets) }()
 	if !isNullDevice(os.Stdin) { // A service has no input, and must not end for that reason.
 		go func() { ended <- c.readLines(os.Stdin) }()
 	}
@@ -2588,28 +2642,6 @@ func runServer(o options, c *console) error {
 		return fmt.Errorf("S%d stops: %w", o.id, err)
 	}
 	return nil
-}
-
-// openHost returns a host with the state from its file. The file stays open until the process ends.
-func openHost(o options, n network) (*host, error) {
-	var members []string
-	var peers []int
-	for _, id := range slices.Sorted(maps.Keys(o.addresses)) {
-		members = append(members, strconv.Itoa(id))
-		if id != o.id {
-			peers = append(peers, id)
-		}
-	}
-	name := filepath.Join(o.dir, fmt.Sprintf("server-%d.log", o.id))
-	header := fmt.Sprintf("raft.go 3 server %d of %s", o.id, strings.Join(members, ","))
-	file, saved, err := openLog(name, header)
-	if err != nil {
-		return nil, err
-	}
-	random := rand.New(rand.NewPCG(rand.Uint64(), rand.Uint64()))
-	s := newServer(o.id, peers, saved, random)
-	d := newDisk(file, saved)
-	return newHost(s, d, n, o.addresses), nil
 }
 
 // isNullDevice reports whether a file is known to be /dev/null.
@@ -2630,7 +2662,7 @@ func isNullDevice(file *os.File) bool {
 
 // runCluster starts all servers, and runs the console.
 func runCluster(o options, c *console) error {
-	c.cluster = &cluster{flags: o.args}
+	c.cluster = &cluster{args: o.args, processes: map[int]*process{}}
 	defer c.cluster.killAll()
 	for _, id := range c.client.ids {
 		if err := c.cluster.start(id); err != nil {
@@ -2641,32 +2673,44 @@ func runCluster(o options, c *console) error {
 	if err := c.readLines(os.Stdin); err != nil {
 		return err
 	}
-	return c.cluster.status()
+	return c.cluster.exitError()
 }
 
 // A cluster runs each server as a process of its own, so that a crash is a real crash.
 type cluster struct {
-	flags     []string   // for all servers
-	processes []*process // all that were ever started
+	args      []string         // the command line, for all servers
+	processes map[int]*process // those that were started, and that this console has not killed
 }
 
 type process struct {
-	id     int
-	cmd    *exec.Cmd
-	killed bool          // by this console
-	ended  chan struct{} // closed when the process has ended
+	cmd   *exec.Cmd
+	ended chan struct{} // closed when the process has ended
+}
+
+func (p *process) hasEnded() bool {
+	select {
+	case <-p.ended:
+		return true
+	default:
+		return false
+	}
+}
+
+func (c *cluster) isRunning(id int) bool {
+	p, ok := c.processes[id]
+	return ok && !p.hasEnded()
 }
 
 // start starts a server, and returns when it is ready.
 func (c *cluster) start(id int) error {
-	if c.find(id) != nil {
+	if c.isRunning(id) {
 		return fmt.Errorf("server %d is running already", id)
 	}
 	program, err := os.Executable()
 	if err != nil {
 		return err
 	}
-	args := slices.Concat([]string{"-id", strconv.Itoa(id), "-ready"}, c.flags)
+	args := slices.Concat([]string{"-id", strconv.Itoa(id), "-ready"}, c.args)
 	cmd := exec.Command(program, args...)
 	cmd.Stderr = os.Stderr
 	// This pipe stays open as long as the console lives. However the console ends, the server then
@@ -2681,12 +2725,12 @@ func (c *cluster) start(id int) error {
 	if err := cmd.Start(); err != nil {
 		return err
 	}
-	if _, err := bufio.NewReader(output).ReadString('\n'); err != nil {
-		return notReadyError(id, cmd)
-	}
 
-	p := &process{id: id, cmd: cmd, ended: make(chan struct{})}
-	c.processes = append(c.processes, p)
+	p := &process{cmd: cmd, ended: make(chan struct{})}
+	if err := p.waitUntilReady(output); err != nil {
+		return fmt.Errorf("server %d did not start: %w", id, err)
+	}
+	c.processes[id] = p
 	go func() {
 		cmd.Wait() // How the process has ended is in cmd.ProcessState.
 		close(p.ended)
@@ -2694,50 +2738,29 @@ func (c *cluster) start(id int) error {
 	return nil
 }
 
-// notReadyError explains a process that has ended before it was ready.
-func notReadyError(id int, cmd *exec.Cmd) error {
-	err := cmd.Wait()
-	if cmd.ProcessState.ExitCode() > 0 {
-		return fmt.Errorf("server %d did not start; %w", id, errReported)
+// waitUntilReady waits for the first line that a server prints, or else for its end.
+func (p *process) waitUntilReady(output io.Reader) error {
+	_, err := bufio.NewReader(output).ReadString('\n')
+	if err != io.EOF {
+		return err
 	}
-	return fmt.Errorf("server %d did not start: %w", id, err)
+	p.cmd.Wait() // How the process has ended is in cmd.ProcessState.
+	if p.hasFailed() {
+		return errReported
+	}
+	return errors.New(p.cmd.ProcessState.String())
 }
 
-func (p *process) hasEnded() bool {
-	select {
-	case <-p.ended:
-		return true
-	default:
-		return false
-	}
+// hasFailed reports whether a server that has ended has done so with an error. It has then said why.
+// A signal is no failure, since kill -9 is one of the experiments.
+func (p *process) hasFailed() bool {
+	return p.cmd.ProcessState.ExitCode() > 0
 }
 
-// find returns the process of a server, or nil if it is not running.
-func (c *cluster) find(id int) *process {
+// exitError returns errReported if a server has failed, and was not started again.
+func (c *cluster) exitError() error {
 	for _, p := range c.processes {
-		if p.id == id && !p.hasEnded() {
-			return p
-		}
-	}
-	return nil
-}
-
-// running returns the servers that are running, in ascending order.
-func (c *cluster) running() []int {
-	var ids []int
-	for _, p := range c.processes {
-		if !p.hasEnded() {
-			ids = append(ids, p.id)
-		}
-	}
-	slices.Sort(ids)
-	return ids
-}
-
-// status returns errReported if a server has stopped with an error. A kill is no failure.
-func (c *cluster) status() error {
-	for _, p := range c.processes {
-		if p.hasEnded() && !p.killed && p.cmd.ProcessState.ExitCode() > 0 {
+		if p.hasEnded() && p.hasFailed() {
 			return errReported
 		}
 	}
@@ -2746,21 +2769,24 @@ func (c *cluster) status() error {
 
 // kill ends a server as kill -9 does, and returns when it is gone.
 func (c *cluster) kill(id int) error {
-	p := c.find(id)
-	if p == nil {
+	if !c.isRunning(id) {
 		return fmt.Errorf("server %d is not running", id)
 	}
-	p.killed = true
+	p := c.processes[id]
 	err := p.cmd.Process.Kill()
 	if err != nil && !errors.Is(err, os.ErrProcessDone) {
 		return err
 	}
 	<-p.ended
+	delete(c.processes, id)
 	return nil
 }
 
 func (c *cluster) killAll() {
-	for _, id := range c.running() {
+	for id := range c.processes {
+		if !c.isRunning(id) {
+			continue
+		}
 		if err := c.kill(id); err != nil {
 			log.Println("error:", err)
 		}
@@ -2801,9 +2827,9 @@ func parseOptions(args []string) (options, error) {
 	count := flags.Int("n", 3, "the `number` of servers, at local ports from 9001 on")
 	peers := flags.String("peers", "", "instead of -n, all `servers`: 1=HOST:PORT,2=HOST:PORT and so on")
 	flags.StringVar(&o.dir, "dir", "data", "the `directory` of the servers' files")
-	flags.DurationVar(&o.tickLength, "tick", 50*time.Millisecond, "the `length` of a tick; the paper has 10ms")
+	flags.DurationVar(&o.tickLength, "tick", 50*time.Millisecond, "the `length` of a tick")
 	flags.BoolVar(&o.freeze, "freeze", false, "begin with clocks that stand still")
-	flags.BoolVar(&o.sayReady, "ready", false, "for programs: with -id, print ready when the server is")
+	flags.BoolVar(&o.sayReady, "ready", false, "with -id, print a line when the server has started")
 	flags.Func("watch", "the `level`: narrate nothing (0), events (1, the default) or all (2)", o.setWatch)
 	flags.Func("id", "start only the server with this `number`, and its console", o.setID)
 
@@ -2832,7 +2858,8 @@ func parseOptions(args []string) (options, error) {
 	if err != nil {
 		return options{}, err
 	}
-	if o.id != none && !o.addresses[o.id].IsValid() {
+	_, isMember := o.addresses[o.id]
+	if o.id != none && !isMember {
 		return options{}, fmt.Errorf("there is no server %d; check -n or -peers", o.id)
 	}
 	if err := o.setCommand(flags.Args()); err != nil {
@@ -2883,9 +2910,10 @@ func localAddresses(count int) (map[int]netip.AddrPort, error) {
 	if count < 1 || count > maxServers {
 		return nil, fmt.Errorf("-n is a number from 1 to %d", maxServers)
 	}
+	loopback := netip.MustParseAddr("127.0.0.1")
 	addresses := map[int]netip.AddrPort{}
 	for id := 1; id <= count; id++ {
-		addresses[id] = netip.AddrPortFrom(netip.MustParseAddr("127.0.0.1"), uint16(9000+id))
+		addresses[id] = netip.AddrPortFrom(loopback, uint16(9000+id))
 	}
 	return addresses, nil
 }

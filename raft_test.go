@@ -26,6 +26,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"reflect"
+	"regexp"
 	"runtime"
 	"runtime/debug"
 	"slices"
@@ -1420,7 +1421,7 @@ func (n *notebook) send(m message) {
 	if m.AppendEntries != nil {
 		n.done = append(n.done, "entries")
 	} else {
-		n.done = append(n.done, "reply")
+		n.done = append(n.done, "other message")
 	}
 }
 
@@ -1451,7 +1452,7 @@ func TestPerform(t *testing.T) {
 	}{
 		{
 			rule: "[Persist] The state is saved before the server responds; only AppendEntries does not wait",
-			want: result{Done: []string{"entries", "save", "reply", "apply"}, SavedUpTo: 1},
+			want: result{Done: []string{"entries", "save", "other message", "apply"}, SavedUpTo: 1},
 		},
 		{
 			rule:      "[Persist] If the disk fails, the server does not respond",
@@ -1543,7 +1544,7 @@ func TestPersist(t *testing.T) {
 	for _, row := range rows {
 		example(t, row.rule, func(t *testing.T) {
 			s := newTestServer(row.given)
-			file := bytes.NewBufferString(lineOf(testHeader(1)))
+			file := bytes.NewBufferString(formatLine(testHeader(1)))
 			d := newDisk(file, initialState())
 			if err := d.save(s.persistentState, 0); err != nil {
 				t.Fatal(err)
@@ -1574,7 +1575,7 @@ func TestNothingNew(t *testing.T) {
 	}})
 	mustAdvance(t, h)
 	mustAdvance(t, h)
-	want := lineOf("term 6 vote 0") + lineOf("entry 2 6 c1 2 set x 2")
+	want := formatLine("term 6 vote 0") + formatLine("entry 2 6 c1 2 set x 2")
 	compare(t, "after a new term, a new entry and two steps, it has written", file.String(), want)
 }
 
@@ -1748,6 +1749,14 @@ func (g *group) connect(ids ...int) {
 func (g *group) elect(id int) {
 	g.t.Helper()
 	g.talk() // A heartbeat that is still on its way would restart the timeout.
+	g.forgetLeader()
+	g.servers[id].electionAt = g.servers[id].now
+	g.talk()
+}
+
+// forgetLeader moves all clocks and their deadlines forward. So it is long ago that anybody has
+// heard from a leader, although nothing has become due.
+func (g *group) forgetLeader() {
 	for _, s := range g.servers {
 		s.now += maxElectionTimeout
 		s.electionAt += maxElectionTimeout
@@ -1758,8 +1767,6 @@ func (g *group) elect(id int) {
 			s.leaderID = none
 		}
 	}
-	g.servers[id].electionAt = g.servers[id].now
-	g.talk()
 }
 
 // submit gives a command to a server.
@@ -2027,7 +2034,7 @@ func TestCrashInWrite(t *testing.T) {
 	data := ""
 	want := testFile[0].state // A server that has only its header knows as much as a new one.
 	for _, row := range testFile {
-		line := lineOf(row.record)
+		line := formatLine(row.record)
 		for length := range len(line) {
 			state, size, err := replay(data+line[:length], testHeader(1))
 			if err != nil || size != len(data) || stateText(state) != want {
@@ -2049,7 +2056,7 @@ func TestCrashInWrite(t *testing.T) {
 func TestDamage(t *testing.T) {
 	var data []byte
 	for _, row := range testFile {
-		data = append(data, lineOf(row.record)...)
+		data = append(data, formatLine(row.record)...)
 	}
 	for i := range len(data) - 1 {
 		for bit := range 8 {
@@ -2128,7 +2135,7 @@ func TestWrongRecords(t *testing.T) {
 	for _, row := range rows {
 		data := ""
 		for _, record := range row.records {
-			data += lineOf(record)
+			data += formatLine(record)
 		}
 		_, _, err := replay(data, testHeader(1))
 		expectError(t, row.problem, err, row.want)
@@ -2167,7 +2174,7 @@ func TestDisk(t *testing.T) {
 	name := filepath.Join(t.TempDir(), "server-1.log")
 	d, _ := openTestDisk(t, name) // This writes the header.
 	for _, row := range testFile[1:] {
-		if _, err := io.WriteString(d.file, lineOf(row.record)); err != nil {
+		if _, err := io.WriteString(d.file, formatLine(row.record)); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -2295,7 +2302,7 @@ func checkBatches(t *testing.T, number int, request clientRequest) {
 
 // TestHugeEntry has an entry that is larger than a batch. An empty batch would be sent for ever.
 func TestHugeEntry(t *testing.T) {
-	huge := entry{Term: 1, Command: strings.Repeat("a", maxBatchSize)}
+	huge := entry{Term: 1, Command: strings.Repeat("a", maxDatagram/2)}
 	compare(t, "the entries in the batch", len(firstBatch([]entry{huge, huge})), 1)
 }
 
@@ -2318,7 +2325,7 @@ func TestBatchIsCopy(t *testing.T) {
 	compare(t, "the entries in the old message", termsOf(messages[0].AppendEntries.Entries), []int{5})
 }
 
-// TestDatagrams has datagrams of each kind. This is the form that other programs rely on.
+// TestDatagrams has datagrams of each kind. Other programs rely on the form of requests and replies.
 func TestDatagrams(t *testing.T) {
 	request := clientRequest{Client: "c7", Serial: 1, Command: `set x "<&>"`}
 	rows := []struct {
@@ -2570,7 +2577,7 @@ func newNode(w *world, id, size int) *node {
 		world:      w,
 		id:         id,
 		peers:      peersOf(id, size),
-		file:       []byte(lineOf(testHeader(id))),
+		file:       []byte(formatLine(testHeader(id))),
 		saved:      initialState(),
 		tickLength: tickLength,
 	}
@@ -2778,7 +2785,7 @@ func (w *world) transmit(deliver func()) {
 
 // send sends a message to another server.
 func (w *world) send(m message) {
-	if w.cut[wire{m.From, m.To}] {
+	if w.cut[wire{from: m.From, to: m.To}] {
 		return
 	}
 	// Sometimes the last entries are left out, as if they had not fitted into the datagram. A leader
@@ -2927,7 +2934,7 @@ func (w *world) drawConditions() conditions {
 	c.brokenWrites = w.random.IntN(4)
 	c.patience = w.upTo(electionTimeout) + tickLength
 	wantsSnapshots := w.happens(50) // It is drawn in any case, so that a seed means the same life.
-	_, canCompact := any(&host{}).(compacter)
+	_, canCompact := asCompacter(&host{})
 	c.snapshots = canCompact && wantsSnapshots
 	return c
 }
@@ -2977,7 +2984,7 @@ func (w *world) divide(n *node) {
 func (w *world) cutWires(senders, receivers []int) {
 	for _, from := range senders {
 		for _, to := range receivers {
-			w.cut[wire{from, to}] = true
+			w.cut[wire{from: from, to: to}] = true
 		}
 	}
 	w.say("the servers %v cannot reach %v", senders, receivers)
@@ -3141,8 +3148,18 @@ type compacter interface {
 	compact()
 }
 
+// asCompacter returns a host as a compacter. It is one when exercise 8 is solved.
+func asCompacter(h any) (compacter, bool) {
+	c, ok := h.(compacter)
+	return c, ok
+}
+
 func (w *world) maybeCompact(n *node) {
-	if c, ok := any(n.host).(compacter); ok && w.conditions.snapshots && w.happens(2) {
+	c, ok := asCompacter(n.host)
+	if !ok || !w.conditions.snapshots {
+		return
+	}
+	if w.happens(2) {
 		c.compact()
 	}
 }
@@ -3437,20 +3454,20 @@ func (w *world) judgeAnswers() {
 	for i, c := range w.clients {
 		histories[i] = c.history
 	}
-	moment := findContradiction(histories)
-	if moment != 0 {
+	moment, found := findContradiction(histories)
+	if found {
 		w.forgetAfter(moment)
 		w.fail("Linearizability", "no order of the calls explains this answer and all others")
 	}
 }
 
-// findContradiction returns the moment of an answer that contradicts others, or 0.
-func findContradiction(histories [maxClients][]call) int {
+// findContradiction returns the moment of an answer that contradicts others, if there is one.
+func findContradiction(histories [maxClients][]call) (moment int, found bool) {
 	s := search{histories: histories, hopeless: map[position]bool{}}
 	if s.succeeds(position{}) {
-		return 0
+		return 0, false
 	}
-	return s.unexplained
+	return s.unexplained, true
 }
 
 // succeeds reports whether the calls that have no place yet can follow.
@@ -3529,9 +3546,10 @@ func model(value, command string) (after, result string) {
 // TestLinearizability judges the judge. In each row, every call comes from another client.
 func TestLinearizability(t *testing.T) {
 	rows := []struct {
-		name  string
-		calls []call
-		want  int // the moment of the answer that contradicts others, or 0
+		name       string
+		calls      []call
+		wantFound  bool
+		wantMoment int // of the answer that contradicts others
 	}{
 		{
 			name: "a read sees the write before it",
@@ -3539,7 +3557,7 @@ func TestLinearizability(t *testing.T) {
 				{command: "set x 1", result: "ok", asked: 1, answered: 2},
 				{command: "get x", result: "1", asked: 3, answered: 4},
 			},
-			want: 0,
+			wantFound: false,
 		},
 		{
 			name: "a read is stale",
@@ -3548,7 +3566,8 @@ func TestLinearizability(t *testing.T) {
 				{command: "set x 2", result: "ok", asked: 3, answered: 4},
 				{command: "get x", result: "1", asked: 5, answered: 6},
 			},
-			want: 6,
+			wantFound:  true,
+			wantMoment: 6,
 		},
 		{
 			name: "reads during a write see the old value, then the new one",
@@ -3557,7 +3576,7 @@ func TestLinearizability(t *testing.T) {
 				{command: "get x", result: "(none)", asked: 2, answered: 3},
 				{command: "get x", result: "1", asked: 4, answered: 5},
 			},
-			want: 0,
+			wantFound: false,
 		},
 		{
 			name: "reads during a write see the new value, then the old one",
@@ -3566,7 +3585,8 @@ func TestLinearizability(t *testing.T) {
 				{command: "get x", result: "1", asked: 2, answered: 3},
 				{command: "get x", result: "(none)", asked: 4, answered: 5},
 			},
-			want: 5,
+			wantFound:  true,
+			wantMoment: 5,
 		},
 		{
 			name: "a command is carried out twice",
@@ -3574,7 +3594,8 @@ func TestLinearizability(t *testing.T) {
 				{command: "incr x", result: "1", asked: 1, answered: 2},
 				{command: "incr x", result: "3", asked: 3, answered: 4},
 			},
-			want: 4,
+			wantFound:  true,
+			wantMoment: 4,
 		},
 	}
 	for _, row := range rows {
@@ -3582,8 +3603,9 @@ func TestLinearizability(t *testing.T) {
 		for i, c := range row.calls {
 			histories[i] = []call{c}
 		}
-		if got := findContradiction(histories); got != row.want {
-			t.Errorf("%s\ngot  %d\nwant %d", row.name, got, row.want)
+		moment, found := findContradiction(histories)
+		if found != row.wantFound || moment != row.wantMoment {
+			t.Errorf("%s\ngot  %t, %d\nwant %t, %d", row.name, found, moment, row.wantFound, row.wantMoment)
 		}
 	}
 }
@@ -3608,6 +3630,9 @@ func TestSimulator(t *testing.T) {
 			t.Fatal(err)
 		}
 		return
+	}
+	if *seedsFlag < 1 {
+		t.Fatal("-seeds is 1 or more")
 	}
 	seed, err := findFailure(*seedsFlag)
 	if err == nil {
@@ -3685,7 +3710,7 @@ type event struct {
 // say adds a line to the story, if somebody wants to know it.
 func (w *world) say(format string, args ...any) {
 	if w.told {
-		w.story = append(w.story, event{w.now, fmt.Sprintf(format, args...)})
+		w.story = append(w.story, event{moment: w.now, text: fmt.Sprintf(format, args...)})
 	}
 }
 
@@ -3853,7 +3878,7 @@ func (s *session) expect(line, want string) {
 		if err != nil {
 			s.t.Fatalf("%.100s: there is no answer (%v)", line, err)
 		}
-		if got := strings.TrimSpace(answer); got != wantLine {
+		if got := strings.TrimSuffix(answer, "\n"); got != wantLine {
 			s.t.Fatalf("%.100s\ngot  %s\nwant %s", line, got, wantLine)
 		}
 	}
@@ -4069,7 +4094,7 @@ func TestNobodyThere(t *testing.T) {
 	}
 	c := newClient(addresses, time.Millisecond)
 	c.patience = 100 * time.Millisecond
-	if _, err := c.askLeader("incr n"); !errors.Is(err, errUnreachable) {
+	if _, err := c.askLeader("incr n"); !errors.Is(err, errNoLeader) {
 		t.Errorf("no server is running, and the error is %v", err)
 	}
 }
@@ -4274,7 +4299,7 @@ func TestStrangers(t *testing.T) {
 
 func newTestLab(s *server) *lab {
 	w := newWires(mailbox{})
-	return &lab{host: newTestHost(s, w), wires: w}
+	return newLab(newTestHost(s, w), w)
 }
 
 // TestObey has commands for a server from its own machine, and from another one.
@@ -4379,12 +4404,12 @@ func TestFolders(t *testing.T) {
 	}{
 		{
 			problem: "the file belongs to a cluster of five",
-			file:    lineOf("raft.go 3 server 1 of 1,2,3,4,5") + lineOf("term 1 vote 1"),
+			file:    formatLine("raft.go 3 server 1 of 1,2,3,4,5") + formatLine("term 1 vote 1"),
 			want:    "server 1 of 1,2,3,4,5",
 		},
 		{
 			problem: "the file has the line ends of Windows",
-			file:    strings.ReplaceAll(lineOf(testHeader(1))+lineOf("term 1 vote 1"), "\n", "\r\n"),
+			file:    strings.ReplaceAll(formatLine(testHeader(1))+formatLine("term 1 vote 1"), "\n", "\r\n"),
 			want:    "line 1 is damaged",
 		},
 	}
@@ -4453,8 +4478,7 @@ func TestStoppedServer(t *testing.T) {
 	}
 	s.expect("@1 timeout", "ok")
 	s.expect("set x 1", "ok")
-	s.expect("tick 5", "ok")
-	s.expect("start 3", "ok")
+	s.expect("@1,2 tick 5", "ok")
 	s.end()
 	compare(t, "the exit code", console.ProcessState.ExitCode(), 1)
 }
@@ -4520,8 +4544,10 @@ func TestLongLog(t *testing.T) {
 // TestEndOfFlags has "--" after the flags. The servers must still get theirs.
 func TestEndOfFlags(t *testing.T) {
 	t.Parallel()
-	output, _, _ := runProgram(t, "heal", "-peers", freePeers(t, 1), "-dir", t.TempDir(), "--")
-	compare(t, "heal", output, "ok\n")
+	output, narration, code := runProgram(t, "heal", "-peers", freePeers(t, 1), "-dir", t.TempDir(), "--")
+	if output != "ok\n" || code != 0 {
+		t.Errorf("heal\ngot  %s%s, exit code %d\nwant ok", output, narration, code)
+	}
 }
 
 // TestService starts a server with the null device as its input. It must run on.
@@ -4535,13 +4561,18 @@ func TestService(t *testing.T) {
 	if err := command.Start(); err != nil {
 		t.Fatal(err)
 	}
-	output, _, _ := runProgram(t, "", "-peers", peers, "incr", "n")
-	compare(t, "incr n", output, "1\n")
-	if err := command.Process.Kill(); err != nil {
-		t.Fatal(err)
-	}
-	if err := command.Wait(); err == nil {
-		t.Error("the server had ended by itself")
+	t.Cleanup(func() {
+		if err := command.Process.Kill(); err != nil {
+			t.Error(err)
+		}
+		err := command.Wait()
+		if command.ProcessState.Exited() {
+			t.Errorf("the server has ended by itself, with the error %v", err)
+		}
+	})
+	output, narration, code := runProgram(t, "", "-peers", peers, "incr", "n")
+	if output != "1\n" || code != 0 {
+		t.Errorf("incr n\ngot  %s%s, exit code %d\nwant 1", output, narration, code)
 	}
 }
 
@@ -4555,42 +4586,49 @@ func TestNobodyStays(t *testing.T) {
 	s.end() // This waits until the last server has ended.
 }
 
-// TestNotes plays the experiments of NOTES.md with real servers. There, a block "sh" starts a
-// cluster, blocks "raft" are typed into its console, and blocks "text" are what it answers.
+// A lesson is an experiment in NOTES.md.
+type lesson struct {
+	command string   // A block "sh" has the command that starts a cluster.
+	input   string   // Blocks "raft" are typed into its console.
+	answers []string // Blocks "text" are what it answers.
+}
+
+// parseLessons returns the lessons in NOTES.md.
+func parseLessons(notes string) ([]*lesson, error) {
+	var lessons []*lesson
+	var current *lesson
+	block := regexp.MustCompile("(?s)```(\\w*)\n(.*?)```")
+	for _, match := range block.FindAllStringSubmatch(notes, -1) {
+		kind := match[1]
+		text := match[2]
+		switch {
+		case kind == "sh":
+			current = &lesson{command: strings.TrimSpace(text)}
+			lessons = append(lessons, current)
+		case kind == "raft" && current != nil:
+			current.input += text
+		case kind == "text" && current != nil:
+			current.answers = append(current.answers, text)
+		case kind == "" || kind == "broken":
+			// This is for people.
+		default:
+			return nil, fmt.Errorf("NOTES.md has an unexpected block of the kind %q", kind)
+		}
+	}
+	if len(lessons) == 0 {
+		return nil, errors.New("NOTES.md has no experiments")
+	}
+	return lessons, nil
+}
+
+// TestNotes plays the experiments of NOTES.md with real servers.
 func TestNotes(t *testing.T) {
 	if leaderBeginsWithEntry {
 		t.Skip("the pictures do not have the entries with which leaders begin")
 	}
-	notes := readFile(t, "NOTES.md")
-	type lesson struct {
-		command string
-		input   string
-		answers []string
-	}
-	var lessons []*lesson
-	blocks := strings.Split(notes, "```")
-	for i := 1; i < len(blocks); i += 2 { // every other one is between two fences
-		kind, text, _ := strings.Cut(blocks[i], "\n")
-		if len(lessons) == 0 && (kind == "raft" || kind == "text") {
-			t.Fatalf("NOTES.md has a block %q before any that starts a cluster", kind)
-		}
-		switch kind {
-		case "sh":
-			lessons = append(lessons, &lesson{command: strings.TrimSpace(text)})
-		case "raft":
-			last := lessons[len(lessons)-1]
-			last.input += text
-		case "text":
-			last := lessons[len(lessons)-1]
-			last.answers = append(last.answers, text)
-		case "", "broken":
-			// This is for people.
-		default:
-			t.Fatalf("NOTES.md has a block of the kind %q", kind)
-		}
-	}
-	if len(lessons) == 0 {
-		t.Fatal("there are no experiments")
+	lessons, err := parseLessons(readFile(t, "NOTES.md"))
+	if err != nil {
+		t.Fatal(err)
 	}
 	for _, l := range lessons {
 		t.Run(l.command, func(t *testing.T) {
@@ -4608,6 +4646,9 @@ func TestNotes(t *testing.T) {
 			output, narration, code := runProgram(t, l.input, arguments...)
 			if code != 0 && code != 1 { // 1 means that a command has failed.
 				t.Errorf("the console ends with exit code %d", code)
+			}
+			if strings.Contains(narration, "stops:") {
+				t.Errorf("a server stops:\n%s", narration)
 			}
 			rest := withoutTimeouts(output)
 			for _, answer := range l.answers {
@@ -4632,50 +4673,64 @@ func withoutTimeouts(text string) string {
 	return strings.Join(lines, "\n")
 }
 
-// TestBreakIt makes each change of the table "Break it" in NOTES.md, and checks whether the tests
-// say what the table says. It takes a while, so it runs only if -run names it.
-func TestBreakIt(t *testing.T) {
-	runOnlyIfNamed(t, "Break")
-	notes := readFile(t, "NOTES.md")
-	source := readFile(t, "raft.go")
-	changes := 0
-	for _, line := range strings.Split(notes, "\n") {
-		cells := strings.Split(line, "|")
-		if len(cells) < 3 || !strings.HasPrefix(cells[2], " `") {
-			continue // It is no row of this table.
-		}
-		if len(cells) != 6 {
-			t.Errorf("this row does not have four cells: %s", line)
+// A change is a row of the table "Break it" in NOTES.md.
+type change struct {
+	before string
+	after  string
+	want   string // what the tests say then
+}
+
+// parseChanges returns the rows of the only table that has code in its second column.
+func parseChanges(notes string) ([]change, error) {
+	var changes []change
+	for line := range strings.Lines(notes) {
+		cells := strings.Split(strings.Trim(line, "| \n"), " | ")
+		if len(cells) < 2 || !strings.HasPrefix(line, "|") || !strings.HasPrefix(cells[1], "`") {
 			continue
 		}
-		changes++
-		before := strings.Trim(cells[2], " `")
-		after := strings.Trim(cells[3], " `")
-		want := strings.TrimSpace(cells[4])
-		if strings.Count(source, before) != 1 {
-			t.Errorf("raft.go does not have this once: %s", before)
-			continue
+		if len(cells) != 4 {
+			return nil, fmt.Errorf("this row does not have four cells: %s", line)
 		}
-		output, passed := testCopy(t, strings.Replace(source, before, after, 1))
-		if passed {
-			t.Errorf("%s\nbecomes\n%s\nand no test notices it", before, after)
-		} else if !strings.Contains(output, want) {
-			t.Errorf("%s\nbecomes\n%s\ngot  %.1000s\nwant %s", before, after, output, want)
-		}
+		changes = append(changes, change{
+			before: strings.Trim(cells[1], "`"),
+			after:  strings.Trim(cells[2], "`"),
+			want:   cells[3],
+		})
 	}
-	if changes == 0 {
-		t.Error("NOTES.md has no table of changes")
+	if len(changes) == 0 {
+		return nil, errors.New("NOTES.md has no table of changes")
+	}
+	return changes, nil
+}
+
+// TestBreakIt makes each change, and checks whether the tests say what the table says. It takes a
+// while, so it runs only if -run names it.
+func TestBreakIt(t *testing.T) {
+	runOnlyIfNamed(t)
+	changes, err := parseChanges(readFile(t, "NOTES.md"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	source := readFile(t, "raft.go")
+	for _, c := range changes {
+		if strings.Count(source, c.before) != 1 {
+			t.Errorf("raft.go does not have this once: %s", c.before)
+			continue
+		}
+		output, passed := testCopy(t, strings.Replace(source, c.before, c.after, 1))
+		if passed {
+			t.Errorf("%s\nbecomes\n%s\nand no test notices it", c.before, c.after)
+		} else if !strings.Contains(output, c.want) {
+			t.Errorf("%s\nbecomes\n%s\ngot  %.1000s\nwant %s", c.before, c.after, output, c.want)
+		}
 	}
 }
 
-// runOnlyIfNamed skips a test, unless -run has this part of its name. An editor may run the whole
-// file by naming all of its tests, and that does not count.
-func runOnlyIfNamed(t *testing.T, part string) {
+// runOnlyIfNamed skips a test, unless the flag -run has chosen it.
+func runOnlyIfNamed(t *testing.T) {
 	t.Helper()
-	named := flag.Lookup("test.run").Value.String()
-	isWholeFile := strings.Contains(named, "TestNewServer") // the first test
-	if !strings.Contains(named, part) || isWholeFile {
-		t.Skipf("to run it: go test -run %s", strings.TrimPrefix(t.Name(), "Test"))
+	if flag.Lookup("test.run").Value.String() == "" {
+		t.Skipf("to run it: go test -run %s", t.Name())
 	}
 }
 
@@ -4734,7 +4789,7 @@ func (g *group) hasFirstLeader() bool {
 // TestExercise1 is about a new command (chapter 7): cas KEY OLD NEW sets KEY to NEW if its value is
 // OLD. Otherwise the answer is an error, and nothing changes. NEW is the rest of the line.
 func TestExercise1(t *testing.T) {
-	runOnlyIfNamed(t, "Exercise")
+	runOnlyIfNamed(t)
 	rows := []struct {
 		command string
 		want    string // how the answer begins
@@ -4771,7 +4826,7 @@ func TestExercise1(t *testing.T) {
 // after nextIndex is set, or the followers miss it at first. And parseRequest must accept it.) When
 // it works, set leaderBeginsWithEntry, for the other tests.
 func TestExercise2(t *testing.T) {
-	runOnlyIfNamed(t, "Exercise")
+	runOnlyIfNamed(t)
 	g := newGroup(t, 4, []int{1}, []int{1}, []int{1})
 	g.elect(1)
 	g.pass(100)
@@ -4793,7 +4848,7 @@ func TestExercise2(t *testing.T) {
 // that conflicts, and its first index. (The leader may have entries of that term, too. It must not
 // skip those.)
 func TestExercise3(t *testing.T) {
-	runOnlyIfNamed(t, "Exercise")
+	runOnlyIfNamed(t)
 	rows := []struct {
 		leaderLog   []int
 		followerLog []int
@@ -4839,7 +4894,7 @@ func TestExercise3(t *testing.T) {
 // Later the path is mended. A heartbeat stays one message, and the follower must get one before its
 // election timeout elapses. So let a batch shrink at once, and grow again step by step.
 func TestExercise4(t *testing.T) {
-	runOnlyIfNamed(t, "Exercise")
+	runOnlyIfNamed(t)
 	g := newGroup(t, 4, nil, nil, nil)
 	g.elect(1)
 	g.isLost = func(m message) bool {
@@ -4885,7 +4940,7 @@ func catchUp(g *group, situation string) {
 // for an election timeout. (A refusal is an answer, too. A new leader may get many of them before
 // it knows where the logs are equal. And a server that is alone always leads.)
 func TestExercise5(t *testing.T) {
-	runOnlyIfNamed(t, "Exercise")
+	runOnlyIfNamed(t)
 	alone := newGroup(t, 4, nil)
 	alone.elect(1)
 	alone.pass(100)
@@ -4922,7 +4977,7 @@ func TestExercise5(t *testing.T) {
 // does not want one, either. (RequestVote itself is answered as before, so the command timeout
 // still deposes a leader.)
 func TestExercise6(t *testing.T) {
-	runOnlyIfNamed(t, "Exercise")
+	runOnlyIfNamed(t)
 	for ticks := 50; ticks < 100; ticks++ {
 		g := newGroup(t, 4, nil, nil, nil)
 		g.elect(1)
@@ -4952,7 +5007,7 @@ func TestExercise6(t *testing.T) {
 // even a read needs an entry.) Think of late replies, too: a refusal by [AE1] confirms nothing.
 // A read must not wait for a tick, and must not change the store, not even its latest replies.
 func TestExercise7(t *testing.T) {
-	runOnlyIfNamed(t, "Exercise")
+	runOnlyIfNamed(t)
 	t.Run("ReadAndOldReply", testReadAndOldReply)
 	t.Run("ReadWithoutTicks", testReadWithoutTicks)
 	t.Run("ReadAndSecondTerm", testReadAndSecondTerm)
@@ -5115,11 +5170,11 @@ func testReadAndRefusal(t *testing.T) {
 // and receiveMessage does, too. The simulator may call compact() even if there is nothing to
 // replace.
 func TestExercise8(t *testing.T) {
-	runOnlyIfNamed(t, "Exercise")
+	runOnlyIfNamed(t)
 	given := state{CurrentTerm: 1, Log: []int{1, 1, 1}, CommitIndex: 2}
 	s1 := newTestServer(given)
 	h := newTestHost(s1, mailbox{})
-	c, ok := any(h).(compacter)
+	c, ok := asCompacter(h)
 	if !ok {
 		t.Fatal("a host has no method compact(), and the log only grows: §7")
 	}

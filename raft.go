@@ -111,7 +111,7 @@ type progress struct {
 
 	// These are not in the figure. They decide when the follower gets its next message.
 	heartbeatAt int // the tick at which the next heartbeat is due
-	sentUpTo    int // the index of the last entry that was sent, or 0 if it was refused
+	sentUpTo    int // the last message covered the log up to this index; a refusal resets it
 }
 
 // A serverSet has the numbers of some servers.
@@ -219,9 +219,7 @@ func (s *server) tick() {
 // receive takes a message from another server.
 func (s *server) receive(m message) {
 	if m.Term > s.currentTerm { // [All2]
-		s.currentTerm = m.Term
-		s.votedFor = none // A new term brings a new vote.
-		s.becomeFollower()
+		s.enterTerm(m.Term)
 	}
 	switch {
 	case m.RequestVote != nil:
@@ -237,15 +235,22 @@ func (s *server) receive(m message) {
 	}
 }
 
-// becomeFollower makes this server a follower that does not know its leader yet.
-func (s *server) becomeFollower() {
-	wasLeader := s.role == leader
-	s.role = follower
+// enterTerm makes this server a follower in a later term, in which it has not voted yet.
+func (s *server) enterTerm(term int) {
+	s.currentTerm = term
+	s.votedFor = none
 	s.leaderID = none
-	if wasLeader {
-		s.resetElectionTimeout() // A leader has no election timeout, but a follower needs one.
+	if s.role != follower {
+		s.becomeFollower()
 		s.narrate("All2", "steps down, since a later term has begun")
 	}
+}
+
+func (s *server) becomeFollower() {
+	if s.role == leader {
+		s.resetElectionTimeout() // The timeout of a candidate is still running, but a leader has none.
+	}
+	s.role = follower
 }
 
 var errNotLeader = errors.New("not the leader")
@@ -266,7 +271,7 @@ func (s *server) step() {
 		s.startElection()
 	}
 
-	if s.role == leader {
+	if s.role == leader { // In a cluster of one, it may have won just now.
 		s.advanceCommitIndex()
 		for _, peer := range s.peers {
 			s.replicate(peer)
@@ -365,7 +370,7 @@ func (s *server) handleRequestVoteReply(m message) {
 	}
 }
 
-// countVote notes who has voted for this candidate. A vote that arrives twice counts once.
+// countVote notes a vote, and ends the election if that makes a majority. A doubled vote counts once.
 func (s *server) countVote(voter int) {
 	s.votes[voter] = true
 	if len(s.votes) >= s.majority() { // [Cand2]
@@ -482,23 +487,26 @@ func (s *server) hasEntry(index, term int) bool {
 	return index <= s.lastLogIndex() && s.log[index].Term == term
 }
 
-// storeEntries puts the leader's entries into the log, from the index first on. Only a conflict
-// deletes anything. A late message may end earlier than the log, and what follows it must stay.
+// storeEntries puts the leader's entries into the log, from the index first on.
 func (s *server) storeEntries(first int, entries []entry) {
-	for i, e := range entries {
-		index := first + i
-		if s.hasEntry(index, e.Term) {
-			continue // An earlier message has brought this one.
-		}
-		if index <= s.lastLogIndex() { // [AE3] The log has this index, but with another term.
-			s.log = s.log[:index]
-			s.savedUpTo = min(s.savedUpTo, index-1) // What takes their place has to be saved.
-			s.narrate("AE3", "deletes entry %d, which conflicts, and all after it", index)
-		}
-		s.log = append(s.log, entries[i:]...) // [AE4] This entry is new, and so are all after it.
-		s.narrate("AE4", "stores the entries up to %d", s.lastLogIndex())
-		return
+	known := 0 // Earlier messages have brought this many of them.
+	for known < len(entries) && s.hasEntry(first+known, entries[known].Term) {
+		known++
 	}
+	if known == len(entries) {
+		return // Nothing is deleted. A late message may end earlier than the log.
+	}
+
+	// The log lacks the entry at this index. If it has another one there, that is a conflict.
+	index := first + known
+	if index <= s.lastLogIndex() { // [AE3]
+		s.log = s.log[:index]
+		s.savedUpTo = min(s.savedUpTo, index-1) // What takes their place has to be saved.
+		s.narrate("AE3", "deletes entry %d, which conflicts, and all after it", index)
+	}
+
+	s.log = append(s.log, entries[known:]...) // [AE4]
+	s.narrate("AE4", "stores the entries up to %d", s.lastLogIndex())
 }
 
 // handleAppendEntriesReply is the leader's side of AppendEntries.
@@ -572,7 +580,8 @@ func (s *server) advanceCommitIndex() {
 }
 
 // isOnMajority reports whether a majority stores the entry at this index. The leader counts its own
-// copy, too. That copy is on its disk before anybody hears of the commit, as perform shows below.
+// copy, too. It has saved that copy by the time it reads a reply, since the call of perform that
+// sends an entry also saves it. (A server without peers saves the entry before it applies it.)
 func (s *server) isOnMajority(index int) bool {
 	copies := 1 // the leader's own
 	for _, peer := range s.peers {
@@ -925,7 +934,8 @@ func checkText(command string) error {
 // again as it learns which entries are committed.
 //
 // A crash may leave the last line unfinished. That line was never synced, so no promise depends on
-// it, and it is cut off. Any other damage may have destroyed a promise, so the server does not start.
+// it, and it is cut off. A damaged line elsewhere may have been a promise, so the server does not
+// start. (Damage that takes away the last newline looks like a crash, and goes unnoticed.)
 
 // A disk turns changes of the persistent state into records.
 type disk struct {
@@ -1380,8 +1390,8 @@ func (h *host) send(m message) {
 	h.network.send(h.addresses[m.To], datagram{Message: &m})
 }
 
-func (h *host) apply(command string) error {
-	request, err := parseRequest(command)
+func (h *host) apply(requestText string) error {
+	request, err := parseRequest(requestText)
 	if err != nil {
 		return err
 	}
@@ -1510,19 +1520,29 @@ func (sock *socket) read(packets chan<- packet) error {
 		if err != nil {
 			return err
 		}
-		var d datagram
-		if err := json.Unmarshal(buffer[:size], &d); err != nil {
+		d, err := sock.decode(from, buffer[:size])
+		if err != nil {
 			warnings.printf("a datagram from %v was ignored: %v", from, err)
-			continue
-		}
-		// Anybody may be a client, but a message must come from the address of its server. Beyond
-		// that, the servers trust each other, as Raft does.
-		if d.Message != nil && from != sock.addresses[d.Message.From] {
-			warnings.printf("a message from %v was ignored; do all servers have the same -peers?", from)
 			continue
 		}
 		packets <- packet{from: from, datagram: d}
 	}
+}
+
+// decode returns a datagram that is meant for a server. Anybody may be a client, but a message must
+// come from the address of its sender. Beyond that, the servers trust each other, as Raft does.
+func (sock *socket) decode(from netip.AddrPort, data []byte) (datagram, error) {
+	var d datagram
+	if err := json.Unmarshal(data, &d); err != nil {
+		return datagram{}, err
+	}
+	if d.Message == nil && d.ClientRequest == nil {
+		return datagram{}, errors.New("it is neither a message nor a clientRequest")
+	}
+	if d.Message != nil && from != sock.addresses[d.Message.From] {
+		return datagram{}, errors.New("that is not its sender's address; do all have the same -peers?")
+	}
+	return d, nil
 }
 
 // A throttle prints at most one line in ten seconds, so that a lasting problem causes no flood.
@@ -1606,7 +1626,7 @@ func (c *client) newRequest(command string) clientRequest {
 var (
 	errUnreachable = errors.New("server unreachable") // This attempt has certainly not arrived.
 	errNoAnswer    = errors.New("no answer; a write may still happen")
-	errNoLeader    = errors.New("no leader; does a majority run, with this -n? If frozen, type @1 timeout")
+	errNoLeader    = errors.New("no leader; is a majority running? If frozen, type @1 timeout")
 )
 
 // askLeader asks one server after another, until the leader answers or the time is up. The serial
@@ -1617,22 +1637,36 @@ func (c *client) askLeader(command string) (string, error) {
 	if err := request.check(); err != nil {
 		return "", err
 	}
-	failure := errNoLeader
+	var failures []error
 	deadline := time.Now().Add(c.patience)
-	for time.Now().Before(deadline) {
+	for {
 		result, err := c.ask(c.ids[c.nextToAsk], request, answerTimeout)
-		switch {
-		case errors.Is(err, errNoAnswer):
-			failure = err // That server may have the command in its log, whatever the others say.
-		case errors.Is(err, errNotLeader), errors.Is(err, errUnreachable):
-			// That server has done nothing.
-		default:
+		if !isWorthRetrying(err) {
 			return result, err
 		}
+		failures = append(failures, err)
 		c.nextToAsk = (c.nextToAsk + 1) % len(c.ids)
+		if time.Now().After(deadline) {
+			return "", giveUpError(failures)
+		}
 		time.Sleep(retryPause)
 	}
-	return "", failure
+}
+
+// giveUpError says what a client knows after these failed attempts.
+func giveUpError(failures []error) error {
+	all := errors.Join(failures...)
+	if errors.Is(all, errNoAnswer) {
+		return errNoAnswer // That server may have the command in its log, whatever the others say.
+	}
+	if errors.Is(all, errNotLeader) {
+		return errNoLeader
+	}
+	return fmt.Errorf("%w; are the servers running, with this -n?", failures[0])
+}
+
+func isWorthRetrying(err error) bool {
+	return errors.Is(err, errNotLeader) || errors.Is(err, errUnreachable) || errors.Is(err, errNoAnswer)
 }
 
 // ask sends a request to one server, once.
@@ -2109,11 +2143,11 @@ func (c *client) views(ids []int) (map[int]view, error) {
 // command such as cut does not overtake the messages of the command before it. Not every message
 // changes a view, so settle wants several equal ones in a row. Under load, it gives up.
 func (c *client) settle() {
-	const equalViews = 3
+	const quietRounds = 3
 	deadline := time.Now().Add(settleLimit)
 	previous := c.askEach(c.ids, "look", lookTimeout)
 	unchanged := 0
-	for unchanged < equalViews && time.Now().Before(deadline) {
+	for unchanged < quietRounds && time.Now().Before(deadline) {
 		current := c.askEach(c.ids, "look", lookTimeout)
 		if slices.EqualFunc(current, previous, isSameOutcome) {
 			unchanged++
@@ -2310,8 +2344,8 @@ cut 2,3          cut all wires of servers 2 and 3
 @1,2 cut 3       cut only the wires from servers 1 and 2 to server 3
 heal             repair all wires
 watch LEVEL      narrate nothing (0), events (1), or messages, too (2)
-kill 2           kill the process of server 2, as kill -9 does
-start 2          start it again, with the flags of this terminal
+kill S2          kill the process of server 2, as kill -9 does
+start S2         start it again, with the flags of this terminal
 quit, exit       leave, and end the servers of this terminal
 @2 COMMAND       give a command to server 2 alone`
 
@@ -2558,7 +2592,7 @@ func (c *console) chooseProcess(targets []int, argument string) (int, error) {
 		return none, errors.New("this terminal has not started the cluster; use kill -9 and go run . -id N")
 	}
 	if len(targets) > 0 || argument == "" {
-		return none, errors.New("name the server after the command, as in kill 2")
+		return none, errors.New("name the server after the command, as in kill S2")
 	}
 	return parseServer(argument, c.addresses)
 }
@@ -2670,10 +2704,7 @@ func runCluster(o options, c *console) error {
 		}
 	}
 	log.Print("help lists the commands")
-	if err := c.readLines(os.Stdin); err != nil {
-		return err
-	}
-	return c.cluster.exitError()
+	return c.readLines(os.Stdin)
 }
 
 // A cluster runs each server as a process of its own, so that a crash is a real crash.
@@ -2687,18 +2718,17 @@ type process struct {
 	ended chan struct{} // closed when the process has ended
 }
 
-func (p *process) hasEnded() bool {
-	select {
-	case <-p.ended:
-		return true
-	default:
-		return false
-	}
-}
-
 func (c *cluster) isRunning(id int) bool {
 	p, ok := c.processes[id]
-	return ok && !p.hasEnded()
+	if !ok {
+		return false
+	}
+	select {
+	case <-p.ended:
+		return false
+	default:
+		return true
+	}
 }
 
 // start starts a server, and returns when it is ready.
@@ -2726,44 +2756,21 @@ func (c *cluster) start(id int) error {
 		return err
 	}
 
-	p := &process{cmd: cmd, ended: make(chan struct{})}
-	if err := p.waitUntilReady(output); err != nil {
-		return fmt.Errorf("server %d did not start: %w", id, err)
+	if _, err := bufio.NewReader(output).ReadString('\n'); err != nil {
+		// The process has ended before it was ready. Unless a signal has ended it, it has said why.
+		reason := cmd.Wait()
+		if cmd.ProcessState.Exited() {
+			reason = errReported
+		}
+		return fmt.Errorf("server %d did not start: %w", id, reason)
 	}
+
+	p := &process{cmd: cmd, ended: make(chan struct{})}
 	c.processes[id] = p
 	go func() {
-		cmd.Wait() // How the process has ended is in cmd.ProcessState.
+		cmd.Wait() // The error is of no use: a server says itself why it stops.
 		close(p.ended)
 	}()
-	return nil
-}
-
-// waitUntilReady waits for the first line that a server prints, or else for its end.
-func (p *process) waitUntilReady(output io.Reader) error {
-	_, err := bufio.NewReader(output).ReadString('\n')
-	if err != io.EOF {
-		return err
-	}
-	p.cmd.Wait() // How the process has ended is in cmd.ProcessState.
-	if p.hasFailed() {
-		return errReported
-	}
-	return errors.New(p.cmd.ProcessState.String())
-}
-
-// hasFailed reports whether a server that has ended has done so with an error. It has then said why.
-// A signal is no failure, since kill -9 is one of the experiments.
-func (p *process) hasFailed() bool {
-	return p.cmd.ProcessState.ExitCode() > 0
-}
-
-// exitError returns errReported if a server has failed, and was not started again.
-func (c *cluster) exitError() error {
-	for _, p := range c.processes {
-		if p.hasEnded() && p.hasFailed() {
-			return errReported
-		}
-	}
 	return nil
 }
 

@@ -1412,9 +1412,10 @@ func TestRepeatedRequests(t *testing.T) {
 
 // notebook is an environment that notes in which order a server uses it.
 type notebook struct {
-	saveError error
-	done      []string
-	applied   []string
+	saveError  error
+	applyError error
+	done       []string
+	applied    []string
 }
 
 func (n *notebook) send(m message) {
@@ -1433,7 +1434,7 @@ func (n *notebook) save(persistentState, int) error {
 func (n *notebook) apply(command string) error {
 	n.done = append(n.done, "apply")
 	n.applied = append(n.applied, command)
-	return nil
+	return n.applyError
 }
 
 // TestPerform has a server with a reply and entries in its outbox, and a command to apply.
@@ -1445,10 +1446,12 @@ func TestPerform(t *testing.T) {
 		SavedUpTo int
 	}
 	diskFull := errors.New("the disk is full")
+	badCommand := errors.New("this is no command")
 	rows := []struct {
-		rule      string
-		saveError error
-		want      result
+		rule       string
+		saveError  error
+		applyError error
+		want       result
 	}{
 		{
 			rule: "[Persist] The state is saved before the server responds; only AppendEntries does not wait",
@@ -1459,6 +1462,15 @@ func TestPerform(t *testing.T) {
 			saveError: diskFull,
 			want:      result{Done: []string{"entries", "save"}, Error: diskFull},
 		},
+		{
+			rule:       "If the state machine fails, the server must hear of it",
+			applyError: badCommand,
+			want: result{
+				Done:      []string{"entries", "save", "other message", "apply"},
+				Error:     badCommand,
+				SavedUpTo: 1,
+			},
+		},
 	}
 	for _, row := range rows {
 		example(t, row.rule, func(t *testing.T) {
@@ -1467,7 +1479,7 @@ func TestPerform(t *testing.T) {
 			s.commitIndex = 1
 			s.enqueue(3, message{RequestVoteReply: &requestVoteReply{}})
 			s.enqueue(2, message{AppendEntries: &appendEntries{}})
-			n := &notebook{saveError: row.saveError}
+			n := &notebook{saveError: row.saveError, applyError: row.applyError}
 			err := s.perform(n)
 			got := result{Done: n.done, Error: err, Outbox: len(s.outbox), SavedUpTo: s.savedUpTo}
 			compare(t, "the outbox has a reply and entries, and entry 1 is new and committed", got, row.want)
@@ -2396,6 +2408,23 @@ func TestDatagrams(t *testing.T) {
 	}
 }
 
+// TestDecode has datagrams that a server must not take, and it must say why.
+func TestDecode(t *testing.T) {
+	rows := []struct {
+		data string
+		want string // a part of the error
+	}{
+		{data: `hello`, want: "invalid character"},
+		{data: `{"clientRequst":{"client":"c1"}}`, want: "neither a message nor a clientRequest"},
+		{data: `{"message":{"from":2,"to":1,"term":9}}`, want: "not its sender's address"},
+	}
+	sock := &socket{addresses: map[int]netip.AddrPort{1: testAddress(1), 2: testAddress(2)}}
+	for _, row := range rows {
+		_, err := sock.decode(testAddress(5000), []byte(row.data))
+		expectError(t, row.data, err, row.want)
+	}
+}
+
 // TestWaitingTicks is about a follower whose disk hangs. The ticks that wait meanwhile must be too
 // few to start an election.
 func TestWaitingTicks(t *testing.T) {
@@ -2405,22 +2434,22 @@ func TestWaitingTicks(t *testing.T) {
 	}
 }
 
-// counter is a handler that counts its inputs, and fails in its first step.
-type counter struct {
+// A countingHandler counts its inputs, and fails in its first step.
+type countingHandler struct {
 	Ticks     int
 	Datagrams int
 }
 
-func (c *counter) tick() {
+func (c *countingHandler) tick() {
 	c.Ticks++
 }
 
-func (c *counter) receive(netip.AddrPort, datagram) error {
+func (c *countingHandler) receive(netip.AddrPort, datagram) error {
 	c.Datagrams++
 	return nil
 }
 
-func (c *counter) advance() error {
+func (c *countingHandler) advance() error {
 	return errStop
 }
 
@@ -2435,11 +2464,11 @@ func TestLoop(t *testing.T) {
 		ticks <- struct{}{}
 		packets <- packet{}
 	}
-	var got counter
+	var got countingHandler
 	if err := loop(&got, ticks, packets); !errors.Is(err, errStop) {
 		t.Errorf("the step fails, and the loop returns %v", err)
 	}
-	compare(t, "before the first step", got, counter{Ticks: 3, Datagrams: 3})
+	compare(t, "before the first step", got, countingHandler{Ticks: 3, Datagrams: 3})
 }
 
 // ======== THE SIMULATOR ==========================================================================
@@ -4094,7 +4123,7 @@ func TestNobodyThere(t *testing.T) {
 	}
 	c := newClient(addresses, time.Millisecond)
 	c.patience = 100 * time.Millisecond
-	if _, err := c.askLeader("incr n"); !errors.Is(err, errNoLeader) {
+	if _, err := c.askLeader("incr n"); !errors.Is(err, errUnreachable) {
 		t.Errorf("no server is running, and the error is %v", err)
 	}
 }
@@ -4130,7 +4159,7 @@ func TestLines(t *testing.T) {
 		{"\x1b[A", "error: arrow keys do not work here; for line editing, use rlwrap go run ."},
 		{"hello", `error: unknown command "hello"; see help`},
 		{"@2 hello", `error: unknown command "hello"; see help`},
-		{"@2 kill 3", "error: name the server after the command, as in kill 2"},
+		{"@2 kill 3", "error: name the server after the command, as in kill S2"},
 		{"get", "error: get needs KEY, and nothing else"},
 		{"@4 get x", "error: there is no server 4"},
 		{"@2 get x", "error: not the leader"},
@@ -4329,6 +4358,28 @@ func TestObey(t *testing.T) {
 	}
 }
 
+// TestFreeze gives a server a tick of the real clock after each control.
+func TestFreeze(t *testing.T) {
+	rows := []struct {
+		command string
+		want    int // ticks that pass
+	}{
+		{command: "freeze", want: 0},
+		{command: "tick", want: 1},
+		{command: "thaw", want: 1},
+	}
+	s := newTestServer(state{})
+	l := newTestLab(s)
+	for _, row := range rows {
+		before := s.now
+		if _, err := l.runControl(testAddress(5000), row.command); err != nil {
+			t.Fatal(err)
+		}
+		l.tick()
+		compare(t, "the ticks that pass with "+row.command, s.now-before, row.want)
+	}
+}
+
 // TestCutBeforeMessage has two datagrams that arrive together: the command to cut S2 off, and a
 // message of S2. They must keep their order, so the message gets lost.
 func TestCutBeforeMessage(t *testing.T) {
@@ -4464,8 +4515,8 @@ func TestSecondCluster(t *testing.T) {
 	}
 }
 
-// TestStoppedServer removes the file of a follower, which stops at its next write. All commands
-// succeed, but the exit code must show that something went wrong.
+// TestStoppedServer removes the file of a follower, which stops at its next write. The console must
+// not pass over it, as it does over a server that a person has killed there.
 func TestStoppedServer(t *testing.T) {
 	if runtime.GOOS == "windows" {
 		t.Skip("Windows does not remove a file that is open")
@@ -4478,7 +4529,7 @@ func TestStoppedServer(t *testing.T) {
 	}
 	s.expect("@1 timeout", "ok")
 	s.expect("set x 1", "ok")
-	s.expect("@1,2 tick 5", "ok")
+	s.expect("heal", "S1: ok\nS2: ok\nS3: error: server unreachable")
 	s.end()
 	compare(t, "the exit code", console.ProcessState.ExitCode(), 1)
 }
@@ -4706,7 +4757,7 @@ func parseChanges(notes string) ([]change, error) {
 // TestBreakIt makes each change, and checks whether the tests say what the table says. It takes a
 // while, so it runs only if -run names it.
 func TestBreakIt(t *testing.T) {
-	runOnlyIfNamed(t)
+	runOnlyIfNamed(t, "BreakIt")
 	changes, err := parseChanges(readFile(t, "NOTES.md"))
 	if err != nil {
 		t.Fatal(err)
@@ -4726,10 +4777,11 @@ func TestBreakIt(t *testing.T) {
 	}
 }
 
-// runOnlyIfNamed skips a test, unless the flag -run has chosen it.
-func runOnlyIfNamed(t *testing.T) {
+// runOnlyIfNamed skips a test, unless the flag -run has this part of its name.
+func runOnlyIfNamed(t *testing.T, part string) {
 	t.Helper()
-	if flag.Lookup("test.run").Value.String() == "" {
+	pattern := flag.Lookup("test.run").Value.String()
+	if !strings.Contains(pattern, part) {
 		t.Skipf("to run it: go test -run %s", t.Name())
 	}
 }
@@ -4789,7 +4841,7 @@ func (g *group) hasFirstLeader() bool {
 // TestExercise1 is about a new command (chapter 7): cas KEY OLD NEW sets KEY to NEW if its value is
 // OLD. Otherwise the answer is an error, and nothing changes. NEW is the rest of the line.
 func TestExercise1(t *testing.T) {
-	runOnlyIfNamed(t)
+	runOnlyIfNamed(t, "Exercise")
 	rows := []struct {
 		command string
 		want    string // how the answer begins
@@ -4826,7 +4878,7 @@ func TestExercise1(t *testing.T) {
 // after nextIndex is set, or the followers miss it at first. And parseRequest must accept it.) When
 // it works, set leaderBeginsWithEntry, for the other tests.
 func TestExercise2(t *testing.T) {
-	runOnlyIfNamed(t)
+	runOnlyIfNamed(t, "Exercise")
 	g := newGroup(t, 4, []int{1}, []int{1}, []int{1})
 	g.elect(1)
 	g.pass(100)
@@ -4848,7 +4900,7 @@ func TestExercise2(t *testing.T) {
 // that conflicts, and its first index. (The leader may have entries of that term, too. It must not
 // skip those.)
 func TestExercise3(t *testing.T) {
-	runOnlyIfNamed(t)
+	runOnlyIfNamed(t, "Exercise")
 	rows := []struct {
 		leaderLog   []int
 		followerLog []int
@@ -4894,7 +4946,7 @@ func TestExercise3(t *testing.T) {
 // Later the path is mended. A heartbeat stays one message, and the follower must get one before its
 // election timeout elapses. So let a batch shrink at once, and grow again step by step.
 func TestExercise4(t *testing.T) {
-	runOnlyIfNamed(t)
+	runOnlyIfNamed(t, "Exercise")
 	g := newGroup(t, 4, nil, nil, nil)
 	g.elect(1)
 	g.isLost = func(m message) bool {
@@ -4940,7 +4992,7 @@ func catchUp(g *group, situation string) {
 // for an election timeout. (A refusal is an answer, too. A new leader may get many of them before
 // it knows where the logs are equal. And a server that is alone always leads.)
 func TestExercise5(t *testing.T) {
-	runOnlyIfNamed(t)
+	runOnlyIfNamed(t, "Exercise")
 	alone := newGroup(t, 4, nil)
 	alone.elect(1)
 	alone.pass(100)
@@ -4977,7 +5029,7 @@ func TestExercise5(t *testing.T) {
 // does not want one, either. (RequestVote itself is answered as before, so the command timeout
 // still deposes a leader.)
 func TestExercise6(t *testing.T) {
-	runOnlyIfNamed(t)
+	runOnlyIfNamed(t, "Exercise")
 	for ticks := 50; ticks < 100; ticks++ {
 		g := newGroup(t, 4, nil, nil, nil)
 		g.elect(1)
@@ -5007,7 +5059,7 @@ func TestExercise6(t *testing.T) {
 // even a read needs an entry.) Think of late replies, too: a refusal by [AE1] confirms nothing.
 // A read must not wait for a tick, and must not change the store, not even its latest replies.
 func TestExercise7(t *testing.T) {
-	runOnlyIfNamed(t)
+	runOnlyIfNamed(t, "Exercise")
 	t.Run("ReadAndOldReply", testReadAndOldReply)
 	t.Run("ReadWithoutTicks", testReadWithoutTicks)
 	t.Run("ReadAndSecondTerm", testReadAndSecondTerm)
@@ -5170,7 +5222,7 @@ func testReadAndRefusal(t *testing.T) {
 // and receiveMessage does, too. The simulator may call compact() even if there is nothing to
 // replace.
 func TestExercise8(t *testing.T) {
-	runOnlyIfNamed(t)
+	runOnlyIfNamed(t, "Exercise")
 	given := state{CurrentTerm: 1, Log: []int{1, 1, 1}, CommitIndex: 2}
 	s1 := newTestServer(given)
 	h := newTestHost(s1, mailbox{})

@@ -59,7 +59,7 @@ const none = 0
 // An entry is a client's command, with the term in which the leader received it.
 type entry struct {
 	Term    int
-	Command string
+	Command string // The rules never look inside.
 }
 
 // persistentState is what a server still knows after a crash.
@@ -111,7 +111,7 @@ type progress struct {
 
 	// These are not in the figure. They decide when the follower gets its next message.
 	heartbeatAt int // the tick at which the next heartbeat is due
-	sentUpTo    int // the last message covered the log up to this index; a refusal resets it
+	sentUpTo    int // the last message covered the log up to this index; 0 after a refusal
 }
 
 // A serverSet has the numbers of some servers.
@@ -208,8 +208,8 @@ type appendEntriesReply struct {
 //		perform                  // Save, send and apply (chapter 6).
 //	}
 //
-// The rules only change fields and put messages into the outbox. The disk and the network are left
-// to perform.
+// The rules only change fields, narrate, and put messages into the outbox. The disk and the network
+// are left to perform.
 
 // tick lets one unit of time pass.
 func (s *server) tick() {
@@ -248,7 +248,7 @@ func (s *server) enterTerm(term int) {
 
 func (s *server) becomeFollower() {
 	if s.role == leader {
-		s.resetElectionTimeout() // The timeout of a candidate is still running, but a leader has none.
+		s.resetElectionTimeout() // A leader has no election timeout, but a follower needs one.
 	}
 	s.role = follower
 }
@@ -412,7 +412,8 @@ func (s *server) becomeLeader() {
 // One such entry is enough: if two logs have the same term at an index, they are equal up to there
 // (the Log Matching Property). The follower's own entry 4 conflicts, and is replaced.
 
-// replicate sends a follower a message if its heartbeat is due, or if it lacks entries.
+// replicate sends a follower a message if its heartbeat is due, or if it lacks entries. Unlike in
+// the figure, a heartbeat is empty only if the follower lacks nothing.
 func (s *server) replicate(peer int) {
 	p := s.followers[peer]
 	if s.now >= p.heartbeatAt { // [Lead1]
@@ -511,8 +512,11 @@ func (s *server) storeEntries(first int, entries []entry) {
 
 // handleAppendEntriesReply is the leader's side of AppendEntries.
 func (s *server) handleAppendEntriesReply(m message) {
-	if s.role != leader || m.Term < s.currentTerm {
-		return // The reply is for an earlier leadership.
+	if s.role != leader {
+		return // It has stepped down since it asked.
+	}
+	if m.Term < s.currentTerm {
+		return // The reply is for an earlier term, and the logs may have changed since.
 	}
 	reply := m.AppendEntriesReply
 	p := s.followers[m.From]
@@ -736,8 +740,8 @@ func newStore() *store {
 }
 
 // apply carries out a request, and returns the reply. A repeat gets the same reply as before. A late
-// datagram may bring a request that is older still. Nobody waits for that reply, and ok is false.
-func (st *store) apply(request clientRequest) (reply clientReply, ok bool) {
+// datagram may bring a request that is older still. Its client has moved on, so it gets no reply.
+func (st *store) apply(request clientRequest) (reply clientReply, hasReply bool) {
 	latest, isKnown := st.latest[request.Client]
 	if isKnown && request.Serial < latest.Serial {
 		return clientReply{}, false
@@ -1016,7 +1020,7 @@ func replay(data, header string) (state persistentState, size int, err error) {
 		return persistentState{}, 0, damageError(1, err)
 	}
 	if found != header {
-		return persistentState{}, 0, otherFileError(found, header)
+		return persistentState{}, 0, wrongHeaderError(found, header)
 	}
 
 	size = len(headerLine)
@@ -1034,7 +1038,7 @@ func replay(data, header string) (state persistentState, size int, err error) {
 	return state, size, nil
 }
 
-func otherFileError(found, header string) error {
+func wrongHeaderError(found, header string) error {
 	return fmt.Errorf("it is for %.80q, not for %q; check -n, or use another -dir", found, header)
 }
 
@@ -2768,7 +2772,7 @@ func (c *cluster) start(id int) error {
 	p := &process{cmd: cmd, ended: make(chan struct{})}
 	c.processes[id] = p
 	go func() {
-		cmd.Wait() // The error is of no use: a server says itself why it stops.
+		cmd.Wait() // A server says itself why it stops. If a signal ends it, look shows that.
 		close(p.ended)
 	}()
 	return nil
@@ -2904,6 +2908,12 @@ func (o *options) setCommand(words []string) error {
 		}
 		o.live = true
 		return nil
+	}
+	// The command is split again later. So set "my key" 1 would write to the key my.
+	for _, word := range words[:len(words)-1] {
+		if len(strings.Fields(word)) != 1 {
+			return fmt.Errorf("%.40q is not one word; only a value may have spaces", word)
+		}
 	}
 	o.command = strings.Join(words, " ")
 	if o.command == "" {

@@ -2241,9 +2241,9 @@ func TestTwoWritersAtOnce(t *testing.T) {
 		results := make(chan error)
 		go func() { results <- first.save(stateWithVote(1), 0) }()
 		go func() { results <- second.save(stateWithVote(2), 0) }()
-		oneError := <-results
-		otherError := <-results
-		if oneError == nil && otherError == nil {
+		firstErr := <-results
+		secondErr := <-results
+		if firstErr == nil && secondErr == nil {
 			t.Fatal("two servers have saved a vote in the same term, and nobody has noticed it")
 		}
 	}
@@ -4128,6 +4128,23 @@ func TestNobodyThere(t *testing.T) {
 	}
 }
 
+// TestGiveUp has a client whose time is up. What it says depends on all of its attempts.
+func TestGiveUp(t *testing.T) {
+	rows := []struct {
+		failures []error
+		want     error
+	}{
+		{failures: []error{errNotLeader, errNoAnswer, errNotLeader}, want: errNoAnswer},
+		{failures: []error{errUnreachable, errNotLeader, errUnreachable}, want: errNoLeader},
+		{failures: []error{errUnreachable, errUnreachable}, want: errUnreachable},
+	}
+	for _, row := range rows {
+		if err := giveUpError(row.failures); !errors.Is(err, row.want) {
+			t.Errorf("after %v\ngot  %v\nwant %v", row.failures, err, row.want)
+		}
+	}
+}
+
 // TestLongTypedLine has a line of the length at which a terminal cuts.
 func TestLongTypedLine(t *testing.T) {
 	const (
@@ -4423,6 +4440,8 @@ func TestExitCodes(t *testing.T) {
 		{[]string{"-peers", "1=127.0.0.1:1,1=127.0.0.1:2"}, 2, "twice"},
 		{[]string{"-peers", "1=127.0.0.1:1,2=127.0.0.1:1"}, 2, "twice"},
 		{[]string{"-peers", peers, ""}, 2, "the command is empty"},
+		{[]string{"-peers", peers, "set", "my key", "1"}, 2, `"my key" is not one word`},
+		{[]string{"-peers", peers, "incr", "", "5"}, 2, `"" is not one word`},
 		{[]string{"-peers", peers, "hello"}, 1, "unknown command"},
 		{[]string{"-id", ""}, 2, "servers are numbered from 1"},
 		{[]string{"live", "-n", "5"}, 2, "flags come before it"},
@@ -4574,6 +4593,47 @@ log           [committed] (not yet)
 2             (2 set name Ada L..)`
 	if got := "\n" + draw([]int{1, 2, 3}, views); got != want {
 		t.Errorf("got%s\nwant%s", got, want)
+	}
+}
+
+// TestLive watches a cluster from a second terminal, in which a killed server must keep its column.
+func TestLive(t *testing.T) {
+	t.Parallel()
+	s := newSession(t)
+	command := program("-peers", s.peers, "live")
+	output, err := command.StdoutPipe()
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := command.Start(); err != nil {
+		t.Fatal(err)
+	}
+	timer := time.AfterFunc(30*time.Second, func() { command.Process.Kill() }) // Then the output ends.
+	t.Cleanup(func() {
+		timer.Stop()
+		command.Process.Kill() // This fails only if the timer was first.
+		command.Wait()         // This reports the kill.
+	})
+
+	screen := bufio.NewReader(output)
+	waitForRow(t, screen, "role follower follower follower")
+	s.expect("@1 timeout", "ok")
+	s.expect("kill S3", "ok")
+	waitForRow(t, screen, "role leader follower no answer")
+}
+
+// waitForRow reads pictures until one has a row that begins with these words.
+func waitForRow(t *testing.T, screen *bufio.Reader, want string) {
+	t.Helper()
+	for {
+		line, err := screen.ReadString('\n')
+		if err != nil {
+			t.Fatalf("no picture has the row %q: %v", want, err)
+		}
+		row := strings.Join(strings.Fields(line), " ")
+		if strings.HasPrefix(row, want) {
+			return
+		}
 	}
 }
 
@@ -5220,7 +5280,7 @@ func testReadAndRefusal(t *testing.T) {
 // The log stays a slice of entries, and its first element may stand for all that came before. What
 // is in a snapshot is committed, so hasEntry must say yes to all of it. Late messages ask about it,
 // and receiveMessage does, too. The simulator may call compact() even if there is nothing to
-// replace.
+// replace. In lives with snapshots, it judges stores and answers, but hardly the logs.
 func TestExercise8(t *testing.T) {
 	runOnlyIfNamed(t, "Exercise")
 	given := state{CurrentTerm: 1, Log: []int{1, 1, 1}, CommitIndex: 2}

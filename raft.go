@@ -429,7 +429,7 @@ func (s *server) replicate(peer int) {
 }
 
 // hasEntriesInFlight reports whether the leader is waiting for a reply to entries. For example, it
-// has sent the entries 4 and 5. It waits until a reply raises nextIndex from 4 to 6.
+// has sent the entries 4 and 5. It waits until they are refused, or nextIndex rises from 4 to 6.
 func (p *progress) hasEntriesInFlight() bool {
 	return p.sentUpTo >= p.nextIndex
 }
@@ -513,7 +513,7 @@ func (s *server) storeEntries(first int, entries []entry) {
 // handleAppendEntriesReply is the leader's side of AppendEntries.
 func (s *server) handleAppendEntriesReply(m message) {
 	if s.role != leader {
-		return // It has stepped down since it asked.
+		return // This server no longer leads.
 	}
 	if m.Term < s.currentTerm {
 		return // The reply is for an earlier term, and the logs may have changed since.
@@ -528,8 +528,8 @@ func (s *server) handleAppendEntriesReply(m message) {
 	}
 
 	// The follower has refused, so the leader goes back. It may go below matchIndex, in case the
-	// follower has lost the end of its file. After a late refusal, that is too far back. It is safe,
-	// but it takes time to send the entries again.
+	// follower has lost the end of its file. After a late refusal, that is too far back. Sending the
+	// entries again is safe, but it takes time.
 	if p.nextIndex > 1 { // [Lead3]
 		p.nextIndex--
 	}
@@ -1657,7 +1657,8 @@ func (c *client) askLeader(command string) (string, error) {
 	}
 }
 
-// giveUpError says what a client knows after these failed attempts.
+// giveUpError says what a client knows after these failed attempts. (It trusts a refusal. But the
+// network may have doubled the request, and a later leader may still get the second copy.)
 func giveUpError(failures []error) error {
 	all := errors.Join(failures...)
 	if errors.Is(all, errNoAnswer) {
@@ -2511,7 +2512,8 @@ func (c *console) askServers(targets []int, command string) []answer {
 	return answers
 }
 
-// ownServers returns the servers that this terminal has started and not killed, or else all.
+// ownServers returns the server of the flag -id, or the servers that this terminal has started and
+// not killed. If there are none, it returns all servers.
 func (c *console) ownServers() []int {
 	if c.id != none {
 		return []int{c.id}
